@@ -159,10 +159,12 @@ pub fn place_open_global(
 ) -> Result<Edit<OpenGlobal>, EditError> {
     let orphan = image.open_global();
     let is_same_open = |local: &OpenGlobal| {
-        local.open_persistent_id == orphan.open_persistent_id
-            && local.create_guid == orphan.create_guid
-            && local.open_time == orphan.open_time
-            && local.open_owner == orphan.open_owner
+        // A process that has died in its CREATE has stored no cookie yet, so its record does not name the
+        // file.
+        let is_unfinished = local.backend_cookie.is_none() && local.open_time == orphan.open_time;
+        let cookie = if is_unfinished { &orphan.backend_cookie } else { &local.backend_cookie };
+        let local = OpenGlobal { backend_cookie: cookie.clone(), ..local.clone() };
+        local.identity().zip(orphan.identity()).is_some_and(|(local, orphan)| local.is_same_open(&orphan))
     };
     // When a node of a CTDB cluster dies, the newest copy of a record may be lost, and the recovery finds an
     // older copy on another node. Such a copy must be replaced. It can be recognised by its sequence number,
@@ -191,10 +193,17 @@ fn disconnected(image: &OpenImage, disconnected_at: NtTime) -> OpenGlobal {
     // `allow_reconnect`. Without that flag the metadata may be outdated, because the client may have written
     // since. In that case, store the marker `MODE_TO_BE_READ`, which tells the shim to check the file itself
     // during the reclaim.
-    let stat = if cookie.allow_reconnect {
-        cookie.stat.clone()
-    } else {
-        CookieStat { mode: shim_protocol::MODE_TO_BE_READ, ..cookie.stat.clone() }
+    //
+    // The same holds for a delayed update of the write time, which must not be made a second time.
+    let cookie = match cookie.allow_reconnect {
+        true => cookie.clone(),
+        false => DurableCookie {
+            stat: CookieStat { mode: shim_protocol::MODE_TO_BE_READ, ..cookie.stat.clone() },
+            update_write_time_triggered: false,
+            update_write_time_on_close: false,
+            close_write_time: NtTime::default(),
+            ..cookie.clone()
+        },
     };
     OpenGlobal {
         server_id: ServerId::DISCONNECTED,
@@ -204,8 +213,7 @@ fn disconnected(image: &OpenImage, disconnected_at: NtTime) -> OpenGlobal {
         backend_cookie: Some(DurableCookie {
             allow_reconnect: true,
             base_name: image.path().to_owned(),
-            stat,
-            ..cookie.clone()
+            ..cookie
         }),
         ..image.open_global().clone()
     }

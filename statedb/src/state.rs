@@ -18,6 +18,7 @@ mod close;
 mod close_reason;
 mod cluster_version;
 mod command;
+mod creation;
 mod databases;
 mod delete_on_close;
 mod drain;
@@ -60,6 +61,7 @@ pub use cluster_version::ClusterVersion;
 pub use command::{
     Command, LocksChange, Observation, ObservationKind, Origin, Reclaim, Request, Silence, Update,
 };
+pub use creation::{BeginCreate, Creation, NameHash};
 pub use databases::{
     DATABASE_BYTES_MAX, DatabaseChange, DatabaseCluster, DatabaseMember, Databases, RowKey, SealedRow,
     Staged, Transaction,
@@ -77,8 +79,8 @@ pub use ids::{
 pub use limits::{BudgetTooSmall, Limits};
 pub use node::{Node, NodeState};
 pub use open::{
-    AccessMask, CreateAction, CreateOptions, Durability, ImageDigest, Open, OpenDescription, OpenState,
-    ShareAccess,
+    AccessMask, CreateAction, CreateOptions, Durability, ImageDigest, Open, OpenDescription, OpenIdentity,
+    OpenState, ShareAccess,
 };
 pub use open_table::{CopiedOpens, OpenCounts};
 pub use oplock::{Lease, LeaseEpoch, LeaseState, LeaseVersion, Oplock, OplockState};
@@ -114,6 +116,8 @@ pub struct Changes {
     pub shares: BTreeSet<ShareName>,
     /// Files whose pending deletion was recorded, became due, or was completed.
     pub deletes: BTreeSet<FileKey>,
+    /// Whether a [`Creation`] has begun or ended.
+    pub creations: bool,
     /// Whether the settings were changed.
     pub settings: bool,
 }
@@ -138,6 +142,7 @@ pub struct State {
     deletes: BTreeMap<FileKey, DeletePending>,
     /// The number of bytes that the pending deletions in `deletes` count against the state's memory budget.
     bytes_of_deletes: open_table::Usage,
+    creations: BTreeMap<NameHash, Creation>,
     public_addresses: BTreeMap<PublicAddress, Owner>,
     address_list: Option<AddressList>,
     databases: Databases,
@@ -163,6 +168,7 @@ impl PartialEq for State {
             && self.opens == other.opens
             && self.deletes == other.deletes
             && self.bytes_of_deletes == other.bytes_of_deletes
+            && self.creations == other.creations
             && self.public_addresses == other.public_addresses
             && self.address_list == other.address_list
             && self.databases == other.databases
@@ -188,6 +194,7 @@ impl State {
             opens: OpenTable::default(),
             deletes: BTreeMap::new(),
             bytes_of_deletes: open_table::Usage::default(),
+            creations: BTreeMap::new(),
             public_addresses: BTreeMap::new(),
             address_list: None,
             databases: Databases::default(),
@@ -300,6 +307,8 @@ impl State {
         self.orphan_affected_opens(request);
         match request {
             Request::FileDeleted(file) => self.file_deleted(owner, *file),
+            Request::BeginCreate(create) => Ok(self.begin_create(*create)),
+            Request::EndCreate(name) => Ok(self.end_create(*name)),
             Request::Grant(description) => self.grant(owner, description),
             Request::Update(update) => self.update(owner, update),
             Request::Disconnect(open) => self.disconnect(owner, *open),

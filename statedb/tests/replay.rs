@@ -88,6 +88,7 @@ fn assert_changes_are_reported(before: &State, after: &State, changes: &Changes)
         Record::Share(share, _) | Record::Directories(share, _) => !changes.shares.contains(share),
         Record::Open(open) => !changes.opens.contains(&open.description.durable_file_id),
         Record::Delete(file, _) => !changes.deletes.contains(file),
+        Record::Creation(..) => !changes.creations,
         _ => false,
     };
     let unreported = |state: &State| state.records().filter(is_unreported).collect::<Vec<_>>();

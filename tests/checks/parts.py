@@ -30,6 +30,7 @@ CHILDREN = "test(/::(one_case$|child_that_)/)"
 EVENTS = "test(ordinary_days::no_event_)"
 DAMAGES = "test(damages::the_status_predicts_)"
 LOAD = "test(all_active::load::)"
+EVERY_REQUEST = "test(busy_clients::every_request::)"
 
 # Divides the acceptance tests by module, so that little is lost by an interruption.
 ACCEPTANCE_PARTS = {
@@ -75,13 +76,17 @@ def real_programs(options):
     return program("chaos", f"{options} --programs", "^Reclaims")
 
 
+def busy_clients(options):
+    return program("chaos", f"{options} --busy 200", "^Jobs")
+
+
 def conformance(options):
     return program("conformance", options, "^held")
 
 
 def reclaim_tests(options):
     command = conformance(f"--short {options}")
-    return replace(command, required=(r"^held.*\(16 of 16 fail", r"^held +kill:.*\(16 of 16 pass"))
+    return replace(command, required=(r"^held.*\(17 of 17 fail", r"^held +kill:.*\(17 of 17 pass"))
 
 
 def containers(scenario):
@@ -129,10 +134,12 @@ def release_tests():
         yield name, [nextest(rf"{together} & test(/\] ({modules})::/)", THREADS)]
     modules = "|".join(ACCEPTANCE_PARTS.values())
     yield "other-acceptance", [nextest(rf"{together} - test(/\] ({modules})::/)", THREADS)]
-    yield "alone", [nextest(f"({ACCEPTANCE}) & {ALONE}")]
+    yield "alone", [nextest(f"({ACCEPTANCE}) & {ALONE} - {EVERY_REQUEST}")]
+    yield "every-request", [nextest(rf"{EVERY_REQUEST} - test(/::4\.(19|2[0134])$|a_sample/)")]
     yield "smbtorture-pair", [reclaim_tests("--site pair --symbolic --jobs 6")]
     yield "smbtorture-cluster", [reclaim_tests("--site cluster --samba 4.25 --jobs 4")]
     yield "chaos", [chaos("pair", 10, 1), chaos("cluster", 6, 1), chaos("pair", 5, 1, "--upgrade")]
+    yield "busy-clients", [busy_clients(f"--site {site} --samba 4.25 --rounds 2") for site in SITES]
     yield "gray-faults", [chaos(site, 4, 1, "--gray") for site in SITES]
     yield "real-storage", [chaos("cluster", 3, 1, f"--storage {kind}") for kind in ["cephfs", "glusterfs"]]
     yield "manual-sample", [

@@ -407,6 +407,8 @@ fn serve(mut stream: UnixStream, Recorder { page, stores }: &Recorder) {
                 // always pass, by replying that changes to the file have been announced with no end time.
                 Request::StoreOpen { intent: shim_protocol::Intent::Claim, .. } => Reply::Claimed {
                     known: Some(FileState { changing_until_ns: i64::MAX, ..FileState::default() }),
+                    deletes_file: false,
+                    has_marked_file: false,
                 },
                 _ => Reply::Proceed,
             };

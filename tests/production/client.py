@@ -1,9 +1,9 @@
 """Kerberos clients that write until their server dies, reclaim their handles, and check all data.
 
-    client.py NAME ADDRESS
+    client.py NAME
 
-NAME is the prefix of their files. ADDRESS is the serving node's own address, for a second channel. The local
-file NAME.ready appears when all clients write. Prints one result for each client. Needs a ticket (kinit).
+NAME is the prefix of their files. The local file NAME.ready appears when all clients write. Prints one result
+for each client. Needs a ticket (kinit).
 A further client has NAME-temporary open with FILE_DELETE_ON_CLOSE, and never returns.
 
 The protocol is that of PyPI's smbprotocol. The contexts are those that Windows sends.
@@ -57,26 +57,26 @@ class Client:
         self.guid, self.create_guid, self.lease_key = uuid.uuid4(), uuid.uuid4(), os.urandom(16)
         self.acknowledged = 0
 
-    def new_session(self, address):
-        connection = Connection(self.guid, address)
+    def new_session(self):
+        connection = Connection(self.guid, SERVER)
         connection.connect(timeout=20)
         return Session(connection, require_encryption=False, hostname_override=SERVER, auth_protocol="kerberos")
 
-    def connect(self, second_address):
+    def connect(self):
         """Returns what a client compares after a reconnect (MS-SMB2 3.2.5.2)."""
-        self.session = self.new_session(SERVER)
+        self.session = self.new_session()
         self.session.connect()
         share = "encrypted" if self.kind == "encrypted" else "projects"
         self.tree = TreeConnect(self.session, rf"\\{SERVER}\{share}")
         self.tree.connect()
         assert self.session.signing_required and self.tree.encrypt_data == (self.kind == "encrypted")
         first = self.session.connection
-        self.channels = [first] + ([self.bind(second_address)] if self.kind == "two-channels" else [])
+        self.channels = [first] + ([self.bind()] if self.kind == "two-channels" else [])
         return first.server_guid, first.dialect, str(first.server_security_mode), str(first.server_capabilities)
 
-    def bind(self, address):
+    def bind(self):
         """Adds a channel, which smbprotocol lacks: a logon with a flag, signed by the session (3.2.4.2.3)."""
-        bound = self.new_session(address)
+        bound = self.new_session()
         for shared in ["session_id", "signing_key", "tree_connect_table"]:
             setattr(bound, shared, getattr(self.session, shared))
         channel, send = bound.connection, bound.connection.send
@@ -149,8 +149,8 @@ class Client:
     def lock(self, flags):
         self.file.lock([context(smb.SMB2LockElement, offset=1 << 40, length=1, flags=flags)])
 
-    def run(self, address, all_write):
-        server = self.connect(address)
+    def run(self, all_write):
+        server = self.connect()
         durable = context(contexts.SMB2CreateDurableHandleRequestV2, create_guid=self.create_guid)
         others = contexts.SMB2CreateQueryMaximalAccessRequest(), context(contexts.SMB2CreateAllocationSize)
         granted(self.open(durable, *others), contexts.SMB2CreateDurableHandleResponseV2)
@@ -167,7 +167,7 @@ class Client:
             pass
 
         # There is no retry: after one refused tree connect, macOS unmounts the volume.
-        assert self.connect(SERVER) == server, "it is another server"
+        assert self.connect() == server, "it is another server"
         ids = {"file_id": self.file.file_id, "create_guid": self.create_guid}
         self.open(context(contexts.SMB2CreateDurableHandleReconnectV2, **ids))
         self.write_more()
@@ -178,16 +178,16 @@ class Client:
         self.file.close()
 
 
-def main(name, address):
+def main(name):
     temporary = Client(name, "temporary")
-    temporary.connect(address)
-    durable = context(contexts.SMB2CreateDurableHandleRequestV2, create_guid=temporary.create_guid)
+    temporary.connect()
+    durable = context(contexts.SMB2CreateDurableHandleRequestV2, create_guid=temporary.create_guid, timeout=1)
     granted(temporary.open(durable), contexts.SMB2CreateDurableHandleResponseV2)
     all_write = threading.Barrier(len(KINDS), pathlib.Path(f"{name}.ready").touch, TIMEOUT)
 
     def result(kind):
         try:
-            Client(name, kind).run(address, all_write)
+            Client(name, kind).run(all_write)
             return f"{kind}: reclaimed"
         except Exception as error:
             all_write.abort()

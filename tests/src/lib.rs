@@ -2,6 +2,7 @@
 //! proxies, and fault injection.
 
 pub mod benchmark;
+pub mod busy;
 pub mod chaos;
 pub mod cluster;
 pub mod cluster_fs;

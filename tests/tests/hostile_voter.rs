@@ -159,11 +159,13 @@ impl Attacker {
             path: path.into(),
             file: FileKey { inode, ..genuine.file },
             delete_on_close: true,
+            durable_open_timeout: statedb::Millis(1),
             file_state: None,
             ..genuine
         };
         self.request(owner, Request::Grant(Box::new(forged))).await;
         self.request(owner, Request::Disconnect(durable_file_id)).await;
+        wait::until!(self.state().await.open(durable_file_id).is_none(), "the expiry");
         self.until_no_deletion_is_pending().await;
     }
 
@@ -274,7 +276,8 @@ async fn neither_a_forged_nor_an_altered_open_deletes_a_file() {
         cluster.wait_for_warning(0, "not authenticated").await.unwrap();
 
         let (open, owner) = genuine;
-        let marked = OpenDescription { delete_on_close: true, ..open };
+        let marked =
+            OpenDescription { delete_on_close: true, durable_open_timeout: statedb::Millis(1), ..open };
         attacker.request(owner, Request::Update(vec![marked].into())).await;
         cluster.kill_smbd(0).unwrap();
         let _next = ConnectedClient::connect(cluster, 1).await;

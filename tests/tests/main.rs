@@ -9,6 +9,7 @@ extern crate runner;
 mod all_active;
 mod backup;
 mod booted;
+mod busy_clients;
 mod busy_files;
 mod certificates;
 mod client_machines;

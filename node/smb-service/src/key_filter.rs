@@ -11,7 +11,7 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use samba::Layout;
 use samba::records::{BrlockEntry, LOCKING_PRELUDE, file_key, lease_record_key};
 use shim_protocol::{FilterKey, PageWriter};
-use statedb::{DurableFileId, FileKey, OpenDescription};
+use statedb::{DurableFileId, FileKey, NameHash, OpenDescription};
 
 use crate::drop_one;
 
@@ -30,6 +30,10 @@ struct Inner {
     /// The files with a pending deletion. Each adds one to its reference count in `files`, so that it stays
     /// tracked even without any opens.
     deleted: BTreeSet<FileKey>,
+    /// For each file, the number of its delete-on-close opens and pending deletions.
+    deleting: BTreeMap<FileKey, usize>,
+    /// The names for which a CREATE is recorded.
+    new_names: BTreeSet<NameHash>,
 }
 
 /// The database keys that belong to one open. The shim checks these keys against the filter in the shared
@@ -38,12 +42,13 @@ struct Inner {
 struct Keys {
     file: FileKey,
     lease: Option<[u8; 32]>,
+    deletes_file: bool,
 }
 
 impl Keys {
     fn of(description: &OpenDescription) -> Self {
         let lease = description.lease_id().map(|lease| lease_record_key(lease.client_guid, lease.key));
-        Self { file: description.file, lease }
+        Self { file: description.file, lease, deletes_file: description.deletes_its_file() }
     }
 }
 
@@ -57,6 +62,8 @@ impl KeyFilter {
             files: BTreeMap::new(),
             leases: BTreeMap::new(),
             deleted: BTreeSet::new(),
+            deleting: BTreeMap::new(),
+            new_names: BTreeSet::new(),
         };
         Self { inner: Mutex::new(inner) }
     }
@@ -97,15 +104,19 @@ impl KeyFilter {
     pub(crate) fn set_deleted_files(&self, files: BTreeSet<FileKey>) {
         let mut inner = self.inner.lock();
         let before = std::mem::take(&mut inner.deleted);
-        for file in files.difference(&before) {
-            inner.count_up(Keys { file: *file, lease: None });
-            inner.page.insert(FilterKey::DeletedFile(&file_key(*file)));
-        }
-        for file in before.difference(&files) {
-            inner.page.remove(FilterKey::DeletedFile(&file_key(*file)));
-            inner.count_down(Keys { file: *file, lease: None });
-        }
+        let keys = |file: &FileKey| Keys { file: *file, lease: None, deletes_file: true };
+        files.difference(&before).for_each(|file| inner.count_up(keys(file)));
+        before.difference(&files).for_each(|file| inner.count_down(keys(file)));
         inner.deleted = files;
+    }
+
+    /// Sets the names for which a CREATE is recorded. `smbd` asks the sidecar before it uses such a name.
+    pub(crate) fn set_new_names(&self, names: BTreeSet<NameHash>) {
+        let mut inner = self.inner.lock();
+        let before = std::mem::take(&mut inner.new_names);
+        names.difference(&before).for_each(|name| inner.page.insert(FilterKey::NewName(name.0)));
+        before.difference(&names).for_each(|name| inner.page.remove(FilterKey::NewName(name.0)));
+        inner.new_names = names;
     }
 
     /// Locks the shared page, so that the caller can set fields other than the keys.
@@ -167,6 +178,10 @@ impl Inner {
             2 => self.page.insert(FilterKey::SharedFile(&file_key(keys.file))),
             _ => {}
         }
+        if keys.deletes_file {
+            *self.deleting.entry(keys.file).or_default() += 1;
+            self.page.insert(FilterKey::DeletedFile(&file_key(keys.file)));
+        }
         if let Some(lease) = keys.lease {
             *self.leases.entry(lease).or_default() += 1;
             self.page.insert(FilterKey::Lease(&lease));
@@ -174,6 +189,9 @@ impl Inner {
     }
 
     fn count_down(&mut self, keys: Keys) {
+        if keys.deletes_file && drop_one(&mut self.deleting, &keys.file) == 0 {
+            self.page.remove(FilterKey::DeletedFile(&file_key(keys.file)));
+        }
         match drop_one(&mut self.files, &keys.file) {
             0 => self.page.remove(FilterKey::File(&file_key(keys.file))),
             1 => self.page.remove(FilterKey::SharedFile(&file_key(keys.file))),

@@ -466,15 +466,23 @@ pub(crate) async fn protect(
 
 /// Serves the requests of a process until it closes its connection.
 async fn serve_requests(
-    incarnation: &Incarnation,
+    incarnation: &Arc<Incarnation>,
     connection: &mut SmbdConnection,
 ) -> Result<(), ConnectionError> {
     let context = &incarnation.context;
     let mut in_storage = None;
     while let Some(request) = connection.next_request().await? {
-        if let Request::TimerKill { pid } = request {
-            context.timer_kills.note(pid);
-            continue;
+        match request {
+            Request::TimerKill { pid } => {
+                context.timer_kills.note(pid);
+                continue;
+            }
+            Request::Crash { pid } => {
+                let incarnation = Arc::clone(incarnation);
+                tasks::spawn("smbd-crash", async move { incarnation.process_has_crashed(pid).await });
+                continue;
+            }
+            _ => {}
         }
         let started_at = Instant::now();
         let _pending = context.requests.begin();
@@ -492,7 +500,7 @@ async fn serve_requests(
         // the storage after an accepted tree connect or claim, and its next request shows that it is done.
         let goes_to_storage = match reply {
             Some(Reply::Proceed) => is_tree_connect,
-            Some(Reply::Claimed { known: Some(_) }) => true,
+            Some(Reply::Claimed { known: Some(_), .. }) => true,
             _ => false,
         };
         in_storage = goes_to_storage.then(|| context.waiting_clients.begin());

@@ -16,15 +16,10 @@
 //! |---|---|
 //! | `connection` | a client connection and its wire format |
 //! | `own_clients` | the connections that this node lists to its peers |
-//! | `channels` | connections of one client to several addresses |
 //! | `arrivals` | addresses that have moved here, and their lost connections |
 //! | `tickle` | the packets |
-//!
-//! The other channels of a multichannel client are reset too, with one limitation: a channel is not reset if
-//! the server sent data on it in the last two seconds before the server died.
 
 mod arrivals;
-mod channels;
 mod connection;
 mod own_clients;
 mod tickle;
@@ -52,7 +47,6 @@ use support::tcp_table::{TcpCounters, TcpSocket, TcpTable, sockets_of};
 use tracing::{debug, info, trace};
 
 use self::arrivals::Arrivals;
-use self::channels::{Channel, OwnChannels};
 use self::connection::Connection;
 use self::own_clients::OwnClients;
 
@@ -84,8 +78,6 @@ pub struct IdleClients {
     /// The warning that is raised if this process cannot send tickle ACKs. The check does not run until a
     /// peer has reported at least one client.
     warning: HealthWarning,
-    /// Warns if this process cannot inspect the connections of SMB multichannel clients.
-    channel_warning: HealthWarning,
 }
 
 /// The clients of a peer.
@@ -93,7 +85,6 @@ pub struct IdleClients {
 struct List {
     arrived_at: Instant,
     connections: Vec<Connection>,
-    channels: Vec<Channel>,
 }
 
 impl IdleClients {
@@ -107,8 +98,7 @@ impl IdleClients {
         let connections = connection::decode(clients)?;
         debug!(node_id = %of, clients = connections.len(), "received client list from peer");
         trace!(node_id = %of, ?connections, "the clients of a peer");
-        let channels = clients.iter().filter_map(Channel::decode).collect();
-        self.lists.lock().insert(of, List { arrived_at: Instant::now(), connections, channels });
+        self.lists.lock().insert(of, List { arrived_at: Instant::now(), connections });
         Ok(())
     }
 
@@ -125,7 +115,7 @@ impl IdleClients {
 
     /// Returns warnings about anything that would keep idle clients from being prompted to reconnect.
     pub fn warnings(&self) -> Vec<String> {
-        [self.warning.get(), self.channel_warning.get()].concat()
+        self.warning.get()
     }
 
     /// Sends this node's client list to its peers, and tickles clients whose address has moved here. Never
@@ -149,9 +139,9 @@ impl IdleClients {
         }
     }
 
-    /// Sends tickle ACKs for these connections, and resets the other channels of their clients.
-    fn tell(&self, lost: &BTreeSet<Connection>, channels: &[Channel]) {
-        self.warning.set(tickle::send(lost, channels).err().map(|error| {
+    /// Sends tickle ACKs for these connections.
+    fn tell(&self, lost: &BTreeSet<Connection>) {
+        self.warning.set(tickle::send(lost).err().map(|error| {
             format!(
                 "this sidecar cannot send tickle ACKs ({error}), so idle clients may lose their handles in a failover; give it the capability CAP_NET_RAW"
             )
@@ -240,7 +230,6 @@ pub(crate) fn ip_of(address: &SockaddrStorage) -> Option<IpAddr> {
 struct Machine {
     network: Network,
     own: OwnClients,
-    channels: OwnChannels,
     arrivals: Arrivals,
 }
 
@@ -258,25 +247,14 @@ impl Machine {
         // Ignore errors, because the process may just have exited.
         let sockets = smb_server.and_then(|pid| sockets_of(pid).ok()).unwrap_or_default();
         let is_own = |listener: &TcpSocket| sockets.contains(&listener.inode);
-        let accepted =
-            self.network.sockets.accepted_by(is_own).map(|socket| (socket.inode, Connection::from(socket)));
-        let accepted = accepted.filter(|(_, connection)| connection.can_move()).collect();
-        let channels = smb_server.map_or(Ok(Vec::new()), |pid| self.channels.read(pid, &accepted));
-        clients.channel_warning.set(channels.as_ref().err().map(|error| {
-            format!(
-                "clients use several addresses of this node, and cannot be reset after its death ({error}), so idle ones may lose their handles; give smbd CAP_NET_ADMIN and this sidecar CAP_SYS_PTRACE, or set \"server multi channel support = no\""
-            )
-        }));
-        self.own.update(now, &self.network, is_own, channels.unwrap_or_default());
+        self.own.update(now, &self.network, is_own);
         if lists.is_empty() {
             return Ok(());
         }
         let listed = lists.values().flat_map(|list| &list.connections);
         let (lost, new) = self.arrivals.lost(now, &self.network, listed);
-        let channels: Vec<_> =
-            lists.values().flat_map(|list| channels::remaining(&list.channels, &lost)).collect();
         drop(lists);
-        clients.tell(&lost, &channels);
+        clients.tell(&lost);
         if new > 0 {
             info!(clients = new, "address moved here from another node; sending tickle ACKs to its clients");
             clients.told.inc_by(new);

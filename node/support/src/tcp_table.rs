@@ -1,8 +1,7 @@
 //! The kernel's TCP socket table, from `/proc/PID/net/tcp` and `tcp6` (proc(5)).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::RawFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fs, io};
 
@@ -183,20 +182,10 @@ impl FromIterator<TcpSocket> for TcpTable {
 ///
 /// Fails if the process has ended, or belongs to another user.
 pub fn sockets_of(pid: u32) -> io::Result<BTreeSet<u64>> {
-    Ok(socket_descriptors(pid)?.into_keys().collect())
-}
-
-/// Maps the inode of each socket that a process has open to its file descriptor.
-///
-/// # Errors
-///
-/// Fails if the process has ended, or belongs to another user.
-pub fn socket_descriptors(pid: u32) -> io::Result<BTreeMap<u64, RawFd>> {
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd"))?.flatten();
     let socket = |descriptor: fs::DirEntry| {
         let link = fs::read_link(descriptor.path()).ok()?;
-        let inode = link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()?;
-        Some((inode, descriptor.file_name().to_str()?.parse().ok()?))
+        link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
     };
     Ok(descriptors.filter_map(socket).collect())
 }

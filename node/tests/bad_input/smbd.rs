@@ -20,7 +20,16 @@ pub(crate) struct Smbd {
 /// Builds the request that stores the `smbXsrv_open_global.tdb` record of the open with id 1.
 pub(crate) fn store_open(intent: Intent, tree_id: u32, value: Vec<u8>) -> Request {
     let file_state = shim_protocol::FileState::default();
-    Request::StoreOpen { open: 1, intent, value, tree_id, deletes_file: false, file_state, groups: None }
+    Request::StoreOpen {
+        open: 1,
+        intent,
+        value,
+        tree_id,
+        deletes_file: false,
+        has_created: false,
+        file_state,
+        groups: None,
+    }
 }
 
 impl Smbd {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use statedb::{
     AccessMask, ClientGuid, ClusterVersion, CreateGuid, CreateOptions, Directory, DurableFileId, ImageDigest,
-    LeaseEpoch, LeaseKey, LeaseState, Millis, PublicAddress, ShareAccess, Sid,
+    LeaseEpoch, LeaseKey, LeaseState, Millis, NameHash, PublicAddress, ShareAccess, Sid,
 };
 pub(super) use statedb::{Incarnation, Instance, NodeId, ShareName, Timestamp};
 
@@ -73,7 +73,7 @@ macro_rules! newtypes {
 }
 newtypes! {
     u32: AccessMask ClusterVersion CreateOptions LeaseEpoch LeaseState ShareAccess;
-    u64: DurableFileId ImageDigest Incarnation Millis NodeId Timestamp;
+    u64: DurableFileId ImageDigest Incarnation Millis NameHash NodeId Timestamp;
     Vec<u8>: ClientGuid CreateGuid Instance LeaseKey;
     String: Sid;
 }

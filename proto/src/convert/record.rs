@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use statedb::{
-    DeletePending, DeleteState, FenceTarget, FenceTerms, FencedMachine, InForce, Node, NodeState, Outcome,
-    Owner, PublicAddress, Record, Remediation, Repeated, StorageClient, StorageSession, StorageState,
-    TargetChange,
+    Creation, DeletePending, DeleteState, FenceTarget, FenceTerms, FencedMachine, InForce, NameHash, Node,
+    NodeState, Outcome, Owner, PublicAddress, Record, Remediation, Repeated, StorageClient, StorageSession,
+    StorageState, TargetChange,
 };
 
 use super::field::*;
@@ -33,6 +33,14 @@ impl From<&Record> for PbRecord {
             Record::Open(open) => Self::Open(open.encode()),
             Record::Delete(file, pending) => {
                 Self::Delete(pb::DeleteRecord { file: file.encode(), ..pending.into() })
+            }
+            Record::Creation(name, Creation { create_guid, directory, until }) => {
+                Self::Creation(pb::CreationRecord {
+                    directory: directory.encode(),
+                    name: name.encode(),
+                    create_guid: create_guid.encode(),
+                    until_ms: until.encode(),
+                })
             }
             Record::Address(address, owner) => {
                 Self::Address(pb::AddressRecord { address: address.encode(), owner: owner.encode() })
@@ -73,6 +81,14 @@ impl TryFrom<PbRecord> for Record {
             PbRecord::Delete(record) => {
                 Self::Delete(Field::decode(record.file, ("DeleteRecord", "file"))?, record.try_into()?)
             }
+            PbRecord::Creation(record) => Self::Creation(
+                NameHash(record.name),
+                Creation {
+                    create_guid: Field::decode(record.create_guid, ("CreationRecord", "create_guid"))?,
+                    directory: record.directory,
+                    until: Timestamp(record.until_ms),
+                },
+            ),
             PbRecord::Address(record) => Self::Address(
                 PublicAddress::new(&record.address),
                 Field::decode(record.owner, ("AddressRecord", "owner"))?,

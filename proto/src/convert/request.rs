@@ -1,7 +1,7 @@
 //! Conversions of `Request` and its parts. A request has two protobuf forms: the message that an SMB server
 //! sends, and the message that the sidecar proposes to the cluster.
 
-use statedb::{FileChanging, FileSynced, LocksChange, Reclaim, Request, Update};
+use statedb::{BeginCreate, FileChanging, FileSynced, LocksChange, Reclaim, Request, Update};
 
 use super::field::*;
 use crate::pb::handles::v1::handle_request::Request as Received;
@@ -16,7 +16,7 @@ macro_rules! requests {
             Request = $pb {
                 value:
                     FileDeleted Grant Update Disconnect Close ServeShare ReleaseShare Claim FileChanging
-                    FileSynced KeepFile NoteLateReclaim;
+                    FileSynced KeepFile NoteLateReclaim BeginCreate EndCreate;
                 message:
                     ServeShareAt = pb::ServeShareAt { share, directories }
                     ClaimAhead = pb::ClaimAhead { opens }
@@ -30,6 +30,7 @@ macro_rules! requests {
 requests!(Received, Proposed);
 
 messages! {
+    BeginCreate = pb::BeginCreate { name, create_guid, directory, file_exists }
     LocksChange = pb::LocksChange { released, taken, lock_sequence_array; open = durable_file_id }
     Reclaim = pb::Reclaim { durable_file_id, create_guid }
     FileChanging = pb::FileChanging { file, opens, until_ns, changes_data, is_dirty }

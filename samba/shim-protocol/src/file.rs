@@ -80,6 +80,27 @@ impl Refusal {
     ];
 }
 
+/// A CREATE that asks for a durable v2 handle.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Create {
+    /// The [hash](crate::page::key_hash) of the file's absolute path.
+    pub name: u64,
+    /// The ClientGuid of the connection.
+    pub client_guid: [u8; 16],
+    /// The CreateGuid of the request.
+    pub create_guid: [u8; 16],
+    /// The inode of the file's directory.
+    pub directory: u64,
+    /// The Unix user that `smbd` impersonates for the client.
+    pub uid: u32,
+    /// The key of the file in `locking.tdb`, or `None` if no file has the name.
+    pub file: Option<[u8; 24]>,
+    /// The key of the requested lease in `leases.tdb`.
+    pub lease: Option<[u8; 32]>,
+    /// Whether the cluster has to record the CREATE, because it is about to make the file.
+    pub announces: bool,
+}
+
 /// A request to delete a file on behalf of an `smbd` process that died before it could do so.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Deletion {

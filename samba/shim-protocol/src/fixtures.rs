@@ -16,7 +16,7 @@ const FILE_STATE: FileState = FileState {
 /// Requests of most kinds.
 pub fn requests() -> Vec<Request> {
     let record = |value| Record { database: Database::Leases, key: vec![7; 32], value };
-    vec![
+    [
         Request::Hello {
             protocol: PROTOCOL,
             instance: *b"sixteen bytes!!!",
@@ -38,6 +38,7 @@ pub fn requests() -> Vec<Request> {
             value: vec![3; 648],
             tree_id: 7,
             deletes_file: true,
+            has_created: true,
             file_state: FILE_STATE,
             groups: None,
         },
@@ -71,8 +72,7 @@ pub fn requests() -> Vec<Request> {
         },
         Request::Synced { file: [7; 24], opens: Vec::new(), until_ns: 8, synced: FILE_STATE.synced },
         Request::ReclaimRefused { open: 9, tree_id: 7, refusal: Refusal::NotTriedReadOnly },
-        Request::Opening { file: [7; 24], path: b"a/b".to_vec(), may_write: true },
-        Request::NextDeletion,
+        Request::Crash { pid: 4711 },
         Request::AwaitWrites { file: [7; 24] },
         Request::UsesStorage {
             share: b"data".to_vec(),
@@ -87,11 +87,33 @@ pub fn requests() -> Vec<Request> {
         Request::CatchUp { open: 9 },
         Request::Mirror { database: Database::Leases, key: vec![1; 32], stored: vec![2; 40] },
         Request::Unreported { database: Database::Locking, key: vec![1; 24] },
-        Request::Deleted { file: [7; 24], result: Deleted::Failed, status: 0xC000_0022 },
         Request::Records { records: Vec::new() },
         Request::Records { records: vec![record(None), record(Some(Vec::new())), record(Some(vec![1]))] },
         Request::TimerKill { pid: 4711 },
         Request::Abandon { tdb_error: TdbError::Oom },
+    ]
+    .into_iter()
+    .chain(before_a_create())
+    .collect()
+}
+
+fn before_a_create() -> [Request; 6] {
+    [
+        Request::Opening { file: [7; 24], path: b"a/b".to_vec(), may_write: true },
+        Request::NextDeletion,
+        Request::Deleted { file: [7; 24], result: Deleted::Failed, status: 0xC000_0022 },
+        Request::Contending { file: [7; 24], access: 1 },
+        Request::Creating(crate::Create {
+            name: 1,
+            client_guid: [2; 16],
+            create_guid: [3; 16],
+            directory: 5,
+            uid: 1000,
+            file: None,
+            lease: Some([4; 32]),
+            announces: true,
+        }),
+        Request::NotCreating { name: 1 },
     ]
 }
 
@@ -111,7 +133,8 @@ pub fn replies() -> Vec<Reply> {
         Reply::Retry,
         Reply::Unavailable { is_served_elsewhere: true },
         Reply::NotDurable,
-        Reply::Claimed { known: Some(FILE_STATE) },
+        Reply::Claimed { known: Some(FILE_STATE), deletes_file: true, has_marked_file: false },
+        Reply::Replayed { committed: Some(FILE_STATE.synced) },
         Reply::Delete(Box::new(Deletion {
             share: b"data".to_vec(),
             directory: b"/srv/data".to_vec(),

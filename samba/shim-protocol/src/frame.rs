@@ -30,17 +30,17 @@
 //! - It serves each `smbd` process independently of all others. A process may hold the chain lock of a record
 //!   while it waits for a reply, so the sidecar could deadlock if that reply waited for the lock or for
 //!   another process. Likewise, a process may be unable to send the records for a `Reply::Need` until another
-//!   process has got its own reply. Only `Look`, `ReclaimRefused`, `LeaseRefused`, `AwaitWrites` and the
-//!   requests about tree connects are always sent without a lock, so only the replies to these may wait for a
-//!   lock. When the sidecar delays its reply to an `Opening` request for `ANY_FILE`, that delay has a
-//!   timeout.
+//!   process has got its own reply. Only `Look`, `ReclaimRefused`, `LeaseRefused`, `AwaitWrites`,
+//!   `Contending`, `Creating` and the requests about tree connects are always sent without a lock, so only
+//!   the replies to these may wait for a lock. When the sidecar delays its reply to an `Opening` request for
+//!   `ANY_FILE`, that delay has a timeout.
 //! - It updates the shared page before it replies `Proceed`. The page must name the `smbd` instance to which
 //!   the process belongs ([`crate::LeaseWriter::bind`]). The page's filter must also contain the keys of
 //!   everything that the reply grants.
 //! - It treats a reset connection like a closed one: a process may exit without reading a reply.
 
 use crate::file::{
-    Deleted, Deletion, FileStamp, FileState, HandleState, Refusal, Rehearsal, Rehearsed, RootDetails,
+    Create, Deleted, Deletion, FileStamp, FileState, HandleState, Refusal, Rehearsal, Rehearsed, RootDetails,
     StorageSession,
 };
 use crate::tdb::{Database, TdbError};
@@ -159,6 +159,8 @@ pub enum Request {
         /// Whether the last CREATE request that this process handled opened its file with
         /// FILE_DELETE_ON_CLOSE.
         deletes_file: bool,
+        /// Whether that CREATE made the file.
+        has_created: bool,
         /// The `FileState` of the file whose handle most recently became durable in this process.
         file_state: FileState,
         /// The groups that the open's user got at logon. Only the shim decodes them.
@@ -342,6 +344,26 @@ pub enum Request {
         /// Whether the client may change the file's data.
         may_write: bool,
     },
+    /// Reports a CREATE for a file that may have a disconnected open with delete-on-close. The user has the
+    /// desired access, and the process holds no chain lock. [`Reply::Retry`] means that the CREATE has ended
+    /// such an open, so the file may be gone. [`Reply::Refuse`] means that the file stays marked for
+    /// deletion.
+    Contending {
+        /// The key of the file in `locking.tdb`.
+        file: [u8; 24],
+        /// The desired access, without generic rights.
+        access: u32,
+    },
+    /// Reports a CREATE that asks for a durable v2 handle, before Samba carries it out. The process holds no
+    /// chain lock. If the CREATE is a replay, the sidecar closes the open of the first attempt. The reply is
+    /// [`Reply::Replayed`] or [`Reply::Proceed`].
+    Creating(Create),
+    /// Reports that no replay may take a file of this name for its own. Either the announced CREATE has ended
+    /// without a protected open, or another request is about to use the name.
+    NotCreating {
+        /// See [`Create::name`].
+        name: u64,
+    },
     /// Asks for the next file to delete on behalf of a dead process. The reply is [`Reply::Delete`], or
     /// [`Reply::Proceed`] if there is no such file. Only a deleter process sends this request (see
     /// [`crate::PageWriter::want_deleter`]).
@@ -426,6 +448,11 @@ pub enum Request {
         /// The killed process.
         pid: u32,
     },
+    /// Like [`Request::TimerKill`], for a child process that has crashed.
+    Crash {
+        /// The crashed process.
+        pid: u32,
+    },
 }
 
 /// A message from the sidecar to an `smbd` process.
@@ -478,6 +505,16 @@ pub enum Reply {
         /// Describes the versions of the file that the client may have seen. It is `None` for a persistent
         /// handle, because other clients may have changed the file of such a handle.
         known: Option<FileState>,
+        /// Whether the open was made with FILE_DELETE_ON_CLOSE.
+        deletes_file: bool,
+        /// See [`HandleState::has_marked_file`].
+        has_marked_file: bool,
+    },
+    /// An earlier attempt of this CREATE has made the file that now has its name, or may have made it.
+    Replayed {
+        /// If the cluster had committed the earlier attempt's open of this very file: what it knew of the
+        /// file.
+        committed: Option<FileStamp>,
     },
     /// Like [`Reply::Proceed`]. It is sent when the value to be stored drops disconnected opens from a file's
     /// share-mode record. After storing the value, the process also removes the records of those opens'
@@ -630,7 +667,7 @@ messages!(Request {
     0x06 => Look { database, key },
     0x08 => Break { receiver, message },
     0x0B => Locks { key, released, taken },
-    0x0C => StoreOpen { open, intent, value, tree_id, deletes_file, file_state, groups },
+    0x0C => StoreOpen { open, intent, value, tree_id, deletes_file, has_created, file_state, groups },
     0x0E => Handle { open, state },
     0x0F => Changing { file, opens, until_ns, changes_data, is_dirty },
     0x10 => Synced { file, opens, until_ns, synced },
@@ -649,6 +686,10 @@ messages!(Request {
     0x20 => Unreported { database, key },
     0x21 => Mirror { database, key, stored },
     0x22 => Locked { open, released, taken, sequences },
+    0x23 => Contending { file, access },
+    0x24 => Creating(create),
+    0x25 => NotCreating { name },
+    0x26 => Crash { pid },
     0x30 => TreeConnect { tree_id, share, is_home, is_smb1 },
     0x31 => EnterShare { tree_id, directory, device, follows_wide_links },
     0x32 => LeaveShare { tree_id },
@@ -665,13 +706,14 @@ messages!(Reply {
     0x86 => Skip,
     0x87 => Retry,
     0xB0 => Unavailable { is_served_elsewhere },
-    0x88 => Claimed { known },
+    0x88 => Claimed { known, deletes_file, has_marked_file },
     0x89 => Delete(deletion),
     0x8A => Rehearse(rehearsal),
     0x8B => Purged { leases },
     0x8C => Redirect { receiver, share_file_id },
     0x8D => UnprotectedShare,
     0x8E => SyncEachChange,
+    0x8F => Replayed { committed },
     0xA0 => NotDurable,
 });
 
@@ -805,6 +847,7 @@ fields!(structures:
     FileStamp { size, write_time_ns, change_time_ns }
     FileState { synced, changing_until_ns, is_dirty, root_device }
     HandleState { position, allocation_size, is_write_time_sticky, has_marked_file }
+    Create { name, client_guid, create_guid, directory, uid, file, lease, announces }
     Deletion { share, directory, path, file, state, owner, uid, groups }
     Rehearsal { share, has_fixed_path, owner, client, directory, path, file, state, access, groups }
     Rehearsed { failure, root, is_empty, is_restricted, cpu_ns, details }

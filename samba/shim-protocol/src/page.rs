@@ -272,10 +272,12 @@ pub enum FilterKey<'a> {
     File(&'a [u8]),
     /// The id of a file for which the sidecar tracks more than one open handle.
     SharedFile(&'a [u8]),
-    /// A file that is to be deleted: processes ask before they open it.
+    /// A file that is to be deleted, or has an open with delete-on-close: processes ask before they open it.
     DeletedFile(&'a [u8]),
     /// A tracked lease, by its key in `leases.tdb` (client guid and lease key).
     Lease(&'a [u8]),
+    /// A [name](crate::Create::name) for which a CREATE is recorded: processes ask before they use it.
+    NewName(u64),
 }
 
 impl FilterKey<'_> {
@@ -289,6 +291,7 @@ impl FilterKey<'_> {
             Self::SharedFile(file_id) => Key::new(3, file_id),
             Self::DeletedFile(file_id) => Key::new(4, file_id),
             Self::Lease(lease) => Key::new(5, lease),
+            Self::NewName(name) => Key::new(6, &name.to_be_bytes()),
         }
     }
 }
@@ -770,10 +773,16 @@ impl PageReader {
         self.may_have(FilterKey::SharedFile(file_id))
     }
 
-    /// Whether a dead process may have left a pending deletion of this file. The answer can be a false
-    /// positive, but never a false negative.
+    /// Whether this file may have a pending deletion, or an open with delete-on-close. The answer can be a
+    /// false positive, but never a false negative.
     pub fn may_delete_file(&self, file_id: &[u8]) -> bool {
         self.may_track_file(file_id) && self.may_have(FilterKey::DeletedFile(file_id))
+    }
+
+    /// Whether a CREATE may be recorded for this [name](crate::Create::name). The answer can be a false
+    /// positive.
+    pub fn may_be_new_name(&self, name: u64) -> bool {
+        self.may_have(FilterKey::NewName(name))
     }
 
     /// See [`PageWriter::set_rehearsal_port`]. It is 0 until a sidecar has set a port.

@@ -40,6 +40,7 @@ pub(crate) mod status {
     pub(crate) const UNEXPECTED_IO_ERROR: Status = 0xC000_00E9;
     pub(crate) const TOO_MANY_OPENED_FILES: Status = 0xC000_011F;
     pub(crate) const CANNOT_DELETE: Status = 0xC000_0121;
+    pub(crate) const NOT_FOUND: Status = 0xC000_0225;
     pub(crate) const FILE_NOT_AVAILABLE: Status = 0xC000_0467;
     pub(crate) const SHARE_UNAVAILABLE: Status = 0xC000_0480;
 

@@ -172,7 +172,7 @@ pub(crate) fn keep_connected() {
             connection.disconnect();
         }
         if connection.welcomed && process.main_pid == instance::pid() {
-            self_fence::kills::report(|pid| connection.send_timer_kill(pid));
+            self_fence::kills::report(|report| connection.send_report(&report));
         }
         let may_connect = self_fence::is_bound() || connection.refusal().is_none();
         connection.fd < 0 && may_connect && connection.connect(process).is_ok()
@@ -196,8 +196,8 @@ pub(crate) fn begin() {
     // SAFETY: called at the start of this process, by its only thread.
     let connection = unsafe { CONNECTION.take_over() };
     connection.hello.clear();
-    connection.timer_kill.clear();
-    let _ = Request::TimerKill { pid: 0 }.encode(HELLO_ID, &mut connection.timer_kill);
+    connection.report_frame.clear();
+    let _ = Request::TimerKill { pid: 0 }.encode(HELLO_ID, &mut connection.report_frame);
     let hello = Request::Hello {
         protocol: PROTOCOL,
         instance: process.instance,
@@ -225,7 +225,7 @@ static CONNECTION: Exclusive<Connection> = Exclusive::new(Connection {
     file: Inode { device: 0, number: 0 },
     welcomed: false,
     hello: Vec::new(),
-    timer_kill: Vec::new(),
+    report_frame: Vec::new(),
     request_id: HELLO_ID,
     received: FrameBuffer::new(),
     refused: None,
@@ -241,9 +241,9 @@ struct Connection {
     welcomed: bool,
     /// The Hello of this process, encoded in advance because the self-fence thread must not allocate memory.
     hello: Vec<u8>,
-    /// A buffer for [`Request::TimerKill`], allocated in advance because the self-fence thread must not
+    /// A buffer for [`Self::send_report`], allocated in advance because the self-fence thread must not
     /// allocate memory.
-    timer_kill: Vec<u8>,
+    report_frame: Vec<u8>,
     /// The id of the last request.
     request_id: u32,
     received: FrameBuffer,
@@ -360,15 +360,15 @@ impl Connection {
         Ok(records.err())
     }
 
-    /// Reports that the self-fence timer has killed the process `pid`, and returns whether the report was
+    /// Sends a [`Request::TimerKill`] or a [`Request::Crash`], and returns whether the report was
     /// sent. This neither waits nor allocates memory.
-    fn send_timer_kill(&mut self, pid: u32) -> bool {
-        self.timer_kill.clear();
+    fn send_report(&mut self, report: &Request) -> bool {
+        self.report_frame.clear();
         // There is no need to handle a partial write: the frame is so short that a Unix socket accepts either
         // all of it or nothing.
-        self.timer_kill.capacity() > 0
-            && Request::TimerKill { pid }.encode(HELLO_ID, &mut self.timer_kill).is_ok()
-            && self.send_some(&self.timer_kill).is_some()
+        self.report_frame.capacity() > 0
+            && report.encode(HELLO_ID, &mut self.report_frame).is_ok()
+            && self.send_some(&self.report_frame).is_some()
     }
 
     /// Connects and sends the hello, without waiting.

@@ -7,18 +7,20 @@
 //! | module | contents |
 //! |---|---|
 //! | `negotiate` | the capability with which Linux reclaims its handles at once |
+//! | `interfaces` | the addresses that a multichannel client is offered |
 //! | `tree_connect` | the gate at which a tree connect waits, and the options of a share |
 //! | `without_module` | the gate in an unknown Samba, which gets no module |
-//! | `create_file` | an open from its CREATE to its close, and how it becomes durable |
+//! | `create_file`, `wanted` | an open from its CREATE to its close, and how it becomes durable |
 //! | `own_opens` | what the next store of an open's record means |
 //! | `changes` | the operations that change a file |
 //! | `response` | what has to happen before a client gets a response |
 //! | `reclaim`, `moved_file`, `create_contexts` | a reclaim, and the comparison of its file |
+//! | `replay` | a CREATE that a client sends again, because its server died |
 //! | `stale_leases` | the leases that Samba leaves behind for disconnected opens |
-//! | `locks` | the report of a LOCK with its lock sequence |
+//! | `locks`, `lock_view` | the report of a LOCK with its lock sequence; the locks that a reclaim sees |
 //! | `persistent_locks` | the byte-range locks of persistent handles whose clients are away |
 //! | `sticky_time` | a write time that a client has set, when a write is interrupted |
-//! | `deletion` | files that a dead process should have deleted |
+//! | `deletion` | files whose delete-on-close open has ended without its client |
 //! | `rehearsal` | dry runs of a tree connect and of a reclaim |
 //! | `impersonation` | connections to shares without a client, for deletions and rehearsals |
 //! | `groups` | the user's groups, which are replicated with an open |
@@ -48,6 +50,8 @@ mod durability;
 mod files;
 mod groups;
 mod impersonation;
+mod interfaces;
+pub(crate) mod lock_view;
 mod locks;
 mod moved_file;
 mod negotiate;
@@ -56,6 +60,7 @@ mod own_opens;
 mod persistent_locks;
 mod reclaim;
 mod rehearsal;
+mod replay;
 mod response;
 mod stale_leases;
 mod stamp;
@@ -66,6 +71,7 @@ mod sync;
 mod tree_connect;
 mod unchanged;
 mod unsynced;
+mod wanted;
 mod without_module;
 
 use std::cell::RefCell;
@@ -82,7 +88,8 @@ pub(crate) use self::files::{Postponable, closes_only_open, may_postpone};
 pub(crate) use self::locks::hold_back_locks;
 pub(crate) use self::own_opens::own_opens;
 pub(crate) use self::persistent_locks::locks_are_read;
-pub(crate) use self::reclaim::{is_claiming, is_reclaim, note_claim};
+pub(crate) use self::reclaim::{Claimed, is_claiming, is_reclaim, note_claim};
+pub(crate) use self::replay::{is_abandoned_attempt, may_be_replay, note_replay_cache};
 pub(crate) use self::stale_leases::{lease_is_read, note_purged};
 use crate::abi::smbd;
 use crate::abi::syslog::Problem;

@@ -5,6 +5,7 @@
 #![expect(unsafe_code, reason = "these are C functions")]
 
 mod concern;
+mod dbwrap;
 mod messages;
 mod migrations;
 mod nt_status;
@@ -391,12 +392,15 @@ fn instead_of_storing(
     value: impl Fn() -> Option<Vec<u8>>,
 ) -> Option<c_int> {
     recent::note(database, key);
+    if database == Database::OpenGlobal {
+        module::note_replay_cache(key, true);
+    }
     if value_len <= POSTPONED_LEN_MAX && is_postponed(database, key, &value) {
         return None;
     }
     let open =
         open_of(database, key).map(|open| (open, own_opens(|own| own.store(open, module::is_claiming()))));
-    let module::NewOpen { tree_id, deletes_file, file_state, file } = module::new_open();
+    let module::NewOpen { tree_id, deletes_file, has_created, file_state, file } = module::new_open();
     // Make sure that the report of a new open includes the share-mode record of the opened file. The report
     // takes the record that was noted last, which with directory leases would be the parent directory's.
     if let (Some((_, Intent::New)), Some(file)) = (open, file) {
@@ -407,7 +411,16 @@ fn instead_of_storing(
         Some(match open {
             Some((open, intent)) => {
                 let groups = if intent == Intent::New { module::groups_of_new_open() } else { None };
-                Request::StoreOpen { open, intent, value, tree_id, deletes_file, file_state, groups }
+                Request::StoreOpen {
+                    open,
+                    intent,
+                    value,
+                    tree_id,
+                    deletes_file,
+                    has_created,
+                    file_state,
+                    groups,
+                }
             }
             None => Request::Store { database, key, value },
         })
@@ -434,6 +447,9 @@ fn open_of(database: Database, key: &[u8]) -> Option<u32> {
 
 /// Like [`instead_of_store`], for a delete.
 fn instead_of_deleting(database: Database, key: &[u8]) -> Option<c_int> {
+    if database == Database::OpenGlobal {
+        module::note_replay_cache(key, false);
+    }
     if database == Database::Brlock && is_postponed(database, key, || Some(Vec::new())) {
         return None;
     }
@@ -543,8 +559,8 @@ fn instead_of(
                 return concern::global_id(key).is_some_and(module::withhold_durability).then_some(DONE);
             }
             (Some(Reply::Proceed), _, _) => return None,
-            (Some(Reply::Claimed { known }), _, _) => {
-                module::note_claim(known);
+            (Some(Reply::Claimed { known, deletes_file, has_marked_file }), _, _) => {
+                module::note_claim(module::Claimed { known, deletes_file, has_marked_file });
                 return None;
             }
             (Some(Reply::Purged { leases }), _, _) => {
@@ -654,13 +670,17 @@ fn relevant_change(request: Request) -> Result<Option<Request>, TdbError> {
             let (stored_version, stored) = concern::version_and_locks(lock_len, &stored);
             let (version, new) = concern::version_and_locks(lock_len, new);
             let [released, taken] = concern::changed_locks(lock_len, stored, new);
+            // Samba also changes the locks of a handle in a CREATE and in a reclaim.
+            let is_held_back = |version: &[u8], lock: &[u8], is_taken| {
+                !module::is_opening()
+                    && !module::is_reclaim()
+                    && module::hold_back_locks(key, version, lock, is_taken)
+            };
             let to_send = |version: &[u8], locks: &[u8], is_taken| {
                 let mut record = copied(version.len() + locks.len()).ok_or(TdbError::Oom)?;
                 record.extend_from_slice(version);
                 let all = locks.chunks(lock_len);
-                record.extend(
-                    all.filter(|lock| !module::hold_back_locks(key, version, lock, is_taken)).flatten(),
-                );
+                record.extend(all.filter(|lock| !is_held_back(version, lock, is_taken)).flatten());
                 let is_relevant = concern::may_track_locks(page, lock_len, &record[version.len()..]);
                 Ok(if is_relevant { record } else { Vec::new() })
             };

@@ -1,6 +1,8 @@
 //! An open in `smbXsrv_open_global.tdb`.
 
-use statedb::{AppInstanceVersion, ClientGuid, CreateGuid, DurableFileId, FileKey, Millis};
+use statedb::{
+    AppInstanceVersion, ClientGuid, CreateGuid, DurableFileId, FileKey, Millis, OpenIdentity, Sid,
+};
 
 use super::identity::{Holder, NtTime, SecurityId, ServerId, UnixNanos};
 
@@ -96,6 +98,18 @@ impl Default for OpenGlobal {
 impl OpenGlobal {
     /// The [lock sequences](Self::lock_sequence_array) with which no request counts as a replay.
     pub const NO_LOCK_SEQUENCES: [u8; 64] = [0xFF; 64];
+
+    /// What tells this open from all others. Returns `None` for an open without a cookie, which is not
+    /// durable.
+    #[must_use]
+    pub fn identity(&self) -> Option<OpenIdentity> {
+        Some(OpenIdentity {
+            durable_file_id: self.open_persistent_id,
+            create_guid: self.create_guid,
+            durable_owner: Sid(self.open_owner.to_string().into()),
+            file: self.backend_cookie.as_ref()?.file,
+        })
+    }
 
     /// Whether the cookie allows a reclaim. smbd sets that at a disconnect, and clears it with the reclaim.
     #[must_use]

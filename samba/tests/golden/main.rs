@@ -2,6 +2,7 @@
 
 mod capture;
 mod contradictions;
+mod fields;
 mod placing;
 mod records;
 mod situation;

@@ -1,8 +1,8 @@
 //! How opens are closed or disconnected, for whatever reason.
 
 use crate::state::{
-    CloseReason, Durability, DurableFileId, EventKind, LeaseState, Loss, Open, OpenDescription, OpenState,
-    Outcome, Owner, Rejection, State, Subject, Timestamp, Transition, TransitionKind,
+    CloseReason, DurableFileId, EventKind, LeaseState, Loss, Open, OpenDescription, OpenState, Outcome,
+    Owner, Rejection, State, Subject, Timestamp, Transition, TransitionKind,
 };
 
 impl State {
@@ -77,6 +77,11 @@ impl State {
     /// client having asked for it, and an event is then emitted to report the close.
     pub(super) fn close_open(&mut self, id: DurableFileId, reason: Option<CloseReason>) {
         let Some(open) = self.remove_open(id) else { return };
+        // A server deletes the file when a connected client closes the open. If the client is gone, no server
+        // will.
+        if open.deadline().is_some() || reason.is_some_and(CloseReason::is_refusal) {
+            self.delete_for(&open);
+        }
         let loss = self.loss_of(&open);
         self.transitions.push(Transition::of(&open, TransitionKind::Closed { reason, loss }));
         // Record that the client has lost its right to cache the file. Skip this if a connected client has
@@ -95,7 +100,7 @@ impl State {
             let subject = Subject::from(&open.description);
             self.emit_about(holder, EventKind::OpenClosed { open: id, reason }, Some(subject));
         }
-        self.delete_after_close(&open.description);
+        self.delete_after_close(&open);
         self.forget_unused_share(&open.description.share);
     }
 
@@ -108,15 +113,14 @@ impl State {
     /// noticed the disconnect earlier. An open that is already disconnected keeps its deadline.
     pub(super) fn disconnect_open(&mut self, id: DurableFileId, keeper: Option<Owner>) -> Option<Timestamp> {
         let open = self.opens.get(id)?;
-        if deletes_its_file(open) || !open.description.outlives_its_connection() {
-            let file = open.description.file;
-            let caching = open.description.caching_after_reclaim();
-            if deletes_its_file(open) {
-                let description = open.description.clone();
-                let arbiter = open.arbiter;
-                self.set_delete_pending(&description, arbiter);
-            }
-            self.note_caching(file, caching, LeaseState::NONE);
+        if !open.description.outlives_its_connection() {
+            let open = open.clone();
+            self.delete_for(&open);
+            self.note_caching(
+                open.description.file,
+                open.description.caching_after_reclaim(),
+                LeaseState::NONE,
+            );
             self.close_open(id, None);
             return None;
         }
@@ -171,13 +175,4 @@ impl State {
             self.changes.opens.insert(id);
         }
     }
-}
-
-/// Whether `open` is durable and has delete-on-close set. Such an open must be closed at a disconnect,
-/// because Samba never preserves it, whether the flag was set in the CREATE or later. If only the connection
-/// is lost, Samba closes the open and reports that. If Samba dies, the cluster has to close the open instead.
-fn deletes_its_file(open: &Open) -> bool {
-    let description = &open.description;
-    matches!(description.durability, Durability::DurableV1 | Durability::DurableV2)
-        && description.deletes_its_file()
 }

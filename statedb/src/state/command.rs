@@ -6,10 +6,10 @@ use std::fmt;
 use derive_more::Display;
 
 use crate::state::{
-    AddressList, Arbiter, ByteRangeLock, ChangeSettings, CloseReason, ClusterVersion, CreateGuid,
-    DatabaseChange, Directory, DurableFileId, FileChanging, FileKey, FileSynced, HookReport, ImageDigest,
-    Incarnation, Instance, Millis, NodeId, OpenDescription, Owner, PublicAddress, Remedy, SettingsChange,
-    ShareName, StorageChange, TargetChange,
+    AddressList, Arbiter, BeginCreate, ByteRangeLock, ChangeSettings, CloseReason, ClusterVersion,
+    CreateGuid, DatabaseChange, Directory, DurableFileId, FileChanging, FileKey, FileSynced, HookReport,
+    ImageDigest, Incarnation, Instance, Millis, NameHash, NodeId, OpenDescription, Owner, PublicAddress,
+    Remedy, SettingsChange, ShareName, StorageChange, TargetChange,
 };
 
 /// One entry of the log that changes the state.
@@ -184,6 +184,12 @@ pub struct Origin {
 pub enum Request {
     /// The SMB server has deleted a file as instructed, or has failed to delete it.
     FileDeleted(FileKey),
+    /// Records a CREATE before it makes a new file. The outcome is [`Reclaimed`](super::Outcome::Reclaimed)
+    /// if the same CREATE is recorded already, so that a file of that name may be from its earlier attempt.
+    BeginCreate(BeginCreate),
+    /// Forgets the CREATE that is recorded for this name. Either that CREATE has ended without a
+    /// [`Self::Grant`], or another request is about to use the name.
+    EndCreate(NameHash),
     /// Adds a new open to the state. The SMB server sends this when it is about to grant the open to a
     /// client.
     Grant(Box<OpenDescription>),
@@ -435,6 +441,8 @@ impl Request {
     pub fn verb(&self) -> &'static str {
         match self {
             Self::FileDeleted(_) => "file-deleted",
+            Self::BeginCreate(_) => "begin-create",
+            Self::EndCreate(_) => "end-create",
             Self::Grant(_) => "grant",
             Self::Update(_) => "update",
             Self::Disconnect(_) => "disconnect",
@@ -463,6 +471,9 @@ impl fmt::Display for Request {
         }
         match self {
             Self::FileDeleted(file) => write!(f, " file={file}"),
+            Self::BeginCreate(BeginCreate { name, .. }) | Self::EndCreate(name) => {
+                write!(f, " name={:x}", name.0)
+            }
             Self::Grant(open) => write!(f, " open={} oplock={}", open.durable_file_id, open.oplock),
             Self::Update(update) => {
                 let locks = update.locks.iter().map(|change| change.open);

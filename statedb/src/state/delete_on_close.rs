@@ -1,7 +1,8 @@
 //! Files that are to be deleted: FileDeleteOnClose (MS-SMB2 3.3.1.12, MS-FSA 2.1.5.5).
 //!
-//! An SMB server normally deletes its files itself. The cluster takes over only if a durable open has
-//! delete-on-close set and its process or node dies. The deletion is then *pending*. It becomes *due* when
+//! An SMB server normally deletes its files itself. A durable open with delete-on-close survives a lost
+//! connection, as on Windows Server. If it then ends without its client, for example because it expires, the
+//! cluster takes over. The deletion is then *pending*. It becomes *due* when
 //! the file has no opens left. The cluster then tells an SMB server to delete the file: either the next
 //! serving node of the share, or any server that shares Samba's records with the dead one. The file cannot be
 //! opened until that server reports the deletion. If that server dies, the deletion is assigned to another
@@ -11,7 +12,8 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use crate::state::{
-    Arbiter, EventKind, FileKey, FileState, OpenDescription, Outcome, Owner, Rejection, ShareName, Sid, State,
+    Arbiter, Durability, EventKind, FileKey, FileState, Open, OpenDescription, Outcome, Owner, Rejection,
+    ShareName, Sid, State,
 };
 
 /// A file that is to be deleted.
@@ -57,22 +59,32 @@ pub enum DeleteState {
 impl State {
     /// Called after an open is closed. If it was the last open of a file that is marked for deletion, assigns
     /// the deletion to an SMB server.
-    pub(super) fn delete_after_close(&mut self, description: &OpenDescription) {
+    pub(super) fn delete_after_close(&mut self, open: &Open) {
+        let description = &open.description;
         let pending = self.deletes.get(&description.file).map(|pending| (pending.state, pending.arbiter));
         let Some((DeleteState::Pending, arbiter)) = pending else { return };
         if self.opens_of_file(description.file).next().is_none() {
-            let deleter = self.some_deleter(arbiter, &description.share);
+            // While nobody serves the share, no client has the file open, so the open's server can delete it.
+            let holder = open.holder().filter(|holder| self.is_up(*holder));
+            let keeper = holder.filter(|_| self.serving_node(&description.share).is_none());
+            let deleter = self.some_deleter(arbiter, &description.share).or(keeper);
             self.assign_delete(description.file, deleter);
         }
     }
 
-    /// Marks the file of this open for deletion after its last close.
-    pub(super) fn set_delete_pending(&mut self, description: &OpenDescription, arbiter: Arbiter) {
+    /// Called for an open that ends without its client. If it is durable and has delete-on-close, marks its
+    /// file for deletion after the last close.
+    pub(super) fn delete_for(&mut self, open: &Open) {
+        let Open { description, arbiter, .. } = open;
+        let is_durable = matches!(description.durability, Durability::DurableV1 | Durability::DurableV2);
+        if !is_durable || !description.deletes_its_file() {
+            return;
+        }
         let pending = DeletePending {
             durable_owner: description.durable_owner.clone(),
             share: description.share.clone(),
             path: Arc::clone(&description.path),
-            arbiter,
+            arbiter: *arbiter,
             image: Arc::clone(&description.image),
             tag: description.tag.clone(),
             file_state: description.file_state,

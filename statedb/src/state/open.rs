@@ -76,6 +76,32 @@ impl ImageDigest {
     }
 }
 
+/// The properties that tell an open from all others. The id is not enough, because servers reuse it.
+#[derive(Clone, Debug)]
+pub struct OpenIdentity {
+    /// The persistent half of its FileId.
+    pub durable_file_id: DurableFileId,
+    /// The CreateGuid, or zero.
+    pub create_guid: CreateGuid,
+    /// The user that made the open.
+    pub durable_owner: Sid,
+    /// The file.
+    pub file: FileKey,
+}
+
+impl OpenIdentity {
+    /// Whether both belong to the same open. A CreateGuid of zero matches any other, because Samba drops the
+    /// CreateGuid when a client reclaims a v2 open with DHnC (MS-SMB2 2.2.13.2.4).
+    #[must_use]
+    pub fn is_same_open(&self, other: &Self) -> bool {
+        let guids = [self.create_guid, other.create_guid];
+        self.durable_file_id == other.durable_file_id
+            && (self.create_guid == other.create_guid || guids.contains(&CreateGuid::default()))
+            && self.durable_owner == other.durable_owner
+            && self.file == other.file
+    }
+}
+
 /// The properties of an open. An SMB server reports them when it grants the open, and again whenever the open
 /// changes. The structure is flat, like `Open` in MS-SMB2 3.3.1.10.
 ///
@@ -86,8 +112,8 @@ impl ImageDigest {
 pub struct OpenDescription {
     /// The persistent half of its FileId.
     pub durable_file_id: DurableFileId,
-    /// The CreateGuid, which is zero for a durable v1 open. An update may reset it to zero, but may not
-    /// change it in any other way.
+    /// The CreateGuid, which is zero for a durable v1 open. An update may change it only to or from
+    /// zero.
     pub create_guid: CreateGuid,
     /// The client. If the open has a lease, only this client can reclaim it.
     pub client_guid: ClientGuid,
@@ -190,7 +216,7 @@ impl OpenDescription {
     /// Whether the protocol preserves the open when its connection is lost (MS-SMB2 3.3.7.1). A durable open
     /// is not preserved during an oplock or lease break, because its client can no longer acknowledge the
     /// break. Even if this returns true, `State::disconnect_open` may close the open because it is dirty or
-    /// stale, or because its file is to be deleted.
+    /// stale.
     #[must_use]
     pub fn outlives_its_connection(&self) -> bool {
         match self.durability {
@@ -207,16 +233,15 @@ impl OpenDescription {
         self.oplock.lease().map(|lease| LeaseId { client_guid: self.client_guid, key: lease.key })
     }
 
-    /// Whether `other` describes the same open at a later time. The CreateGuid of `other` may be zero,
-    /// because Samba drops it when a client reclaims a v2 open with DHnC (MS-SMB2 2.2.13.2.4).
+    /// Whether `other` describes the same open, at any time.
     #[must_use]
     pub fn is_same_open(&self, other: &Self) -> bool {
-        let has_lost_guid = other.create_guid == CreateGuid::default();
-        self.durable_file_id == other.durable_file_id
-            && (self.create_guid == other.create_guid || has_lost_guid)
-            && self.durable_owner == other.durable_owner
-            && self.share == other.share
-            && self.file == other.file
+        self.share == other.share && self.identity().is_same_open(&other.identity())
+    }
+
+    fn identity(&self) -> OpenIdentity {
+        let Self { durable_file_id, create_guid, file, .. } = *self;
+        OpenIdentity { durable_file_id, create_guid, durable_owner: self.durable_owner.clone(), file }
     }
 
     /// The size of the parts of variable length, in bytes.
@@ -370,7 +395,7 @@ mod tests {
             delete_on_close: true,
             ..open.clone()
         };
-        assert!(open.is_same_open(&changed));
+        assert!(open.is_same_open(&changed) && changed.is_same_open(&open));
         for other in [
             OpenDescription { durable_file_id: DurableFileId(2), ..open.clone() },
             OpenDescription { create_guid: CreateGuid([1; 16]), ..open.clone() },

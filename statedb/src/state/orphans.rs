@@ -108,6 +108,8 @@ impl State {
             Request::ClaimAhead { opens } => opens.iter().filter_map(|open| self.file_of(*open)).collect(),
             // These requests name no open.
             Request::FileDeleted(_)
+            | Request::BeginCreate(_)
+            | Request::EndCreate(_)
             | Request::ServeShare(_)
             | Request::ReleaseShare(_)
             | Request::ServeShareAt { .. } => BTreeSet::new(),

@@ -44,7 +44,7 @@ pub enum Outcome {
         /// The deadline for reclaiming the open (`Open.DurableOpenScavengerTimeout`).
         until: Timestamp,
     },
-    /// The proposer has claimed the open, and owns it.
+    /// The proposer has claimed the open, and owns it. After `BeginCreate`: the request is a replay.
     Reclaimed,
     /// The open is closed.
     Closed,

@@ -33,6 +33,7 @@ impl State {
         self.record_contradictions(owner, arbiter, description);
         let state = OpenState::Connected { owner };
         self.keep_reopened_file(description.file);
+        self.end_creations(|creation| creation.create_guid == description.create_guid);
         self.put_open(Open { description: description.clone(), arbiter, state, opened_at: self.now });
         Ok(Outcome::Granted)
     }

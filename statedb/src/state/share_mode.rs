@@ -38,7 +38,8 @@ impl AccessMask {
     /// Whether a CREATE with this access mask can break `held`, the oplock or lease of another open (MS-FSA
     /// 2.1.4.12, case OPEN). The right to read the security descriptor (`READ_CONTROL`) breaks oplocks, but
     /// not leases. A CREATE that overwrites the file breaks both, whatever its access mask is.
-    pub(super) fn breaks(self, held: Oplock) -> bool {
+    #[must_use]
+    pub fn breaks(self, held: Oplock) -> bool {
         match held {
             Oplock::Lease(_) => !Self(self.0 & !Self::READ_CONTROL).is_stat_only(),
             Oplock::None | Oplock::LevelII | Oplock::Exclusive | Oplock::Batch => !self.is_stat_only(),

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::state::{
-    AddressList, CopiedOpens, DatabaseCluster, Databases, DeletePending, Directory, FileKey, Limits, LogId,
-    Node, NodeId, Open, Owner, PublicAddress, RowKey, Settings, ShareName, State, Timestamp, Transaction,
+    AddressList, CopiedOpens, Creation, DatabaseCluster, Databases, DeletePending, Directory, FileKey,
+    Limits, LogId, NameHash, Node, NodeId, Open, Owner, PublicAddress, RowKey, Settings, ShareName, State,
+    Timestamp, Transaction,
 };
 
 /// A row in one of the state's tables. A snapshot transfers the state as a stream of these records, and a
@@ -31,6 +32,8 @@ pub enum Record {
     Open(Box<Open>),
     /// A file that is to be deleted.
     Delete(FileKey, DeletePending),
+    /// A CREATE that is making a file.
+    Creation(NameHash, Creation),
     /// A public address and its owner.
     Address(PublicAddress, Owner),
     /// The list of public addresses. Missing if the cluster never had one.
@@ -67,8 +70,8 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// All records in a deterministic order: the meta record, the settings, nodes, shares, their directories,
-    /// deletions, public addresses, databases, the list of addresses, opens. Each table is sorted by key,
-    /// which takes a moment for a million opens.
+    /// deletions, public addresses, databases, creations, the list of addresses, opens. Each table is sorted
+    /// by key, which takes a moment for a million opens.
     pub fn into_records(self) -> impl Iterator<Item = Record> {
         let mut opens: Vec<_> = self.opens.iter().cloned().map(Box::new).collect();
         opens.sort_unstable_by_key(|open| open.description.durable_file_id);
@@ -113,6 +116,7 @@ impl State {
                 .chain(deletes)
                 .chain(addresses)
                 .chain(self.databases.records())
+                .chain(self.creations().map(|(name, creation)| Record::Creation(name, creation)))
                 .chain(list)
                 .collect(),
             opens: self.copy_opens(),
@@ -151,6 +155,7 @@ impl State {
                     state.bytes_of_deletes.change(&pending.durable_owner, 0, pending.held_bytes());
                     state.deletes.insert(file, pending).is_none()
                 }
+                Record::Creation(name, creation) => state.creations.insert(name, creation).is_none(),
                 Record::Address(address, owner) => state.public_addresses.insert(address, owner).is_none(),
                 Record::AddressList(list) => state.address_list.replace(list).is_none(),
                 Record::DatabaseCluster(cluster) => {

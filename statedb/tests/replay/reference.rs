@@ -176,7 +176,8 @@ impl Reference {
             }
             (_, Outcome::Rejected(_))
             | (Request::FileChanging(_) | Request::FileSynced(_), Outcome::Updated)
-            | (Request::FileDeleted(_) | Request::KeepFile(_), Outcome::Updated)
+            | (Request::FileDeleted(_) | Request::KeepFile(_) | Request::EndCreate(_), Outcome::Updated)
+            | (Request::BeginCreate(_), Outcome::Updated | Outcome::Reclaimed)
             | (Request::ServeShare(_) | Request::ServeShareAt { .. }, Outcome::ShareServed)
             | (Request::ReleaseShare(_), Outcome::ShareServed | Outcome::ShareReleased) => {}
             _ => panic!("{outcome} is no answer to {request}"),

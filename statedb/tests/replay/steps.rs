@@ -142,6 +142,10 @@ fn request() -> impl Strategy<Value = Request> {
     prop_oneof![
         2 => file().prop_map(Request::FileDeleted),
         4 => file().prop_map(Request::KeepFile),
+        3 => (0..3_u64, create_guid(), any::<bool>()).prop_map(|(name, create_guid, file_exists)| {
+            Request::BeginCreate(statedb::BeginCreate { name: statedb::NameHash(name), create_guid, directory: 0, file_exists })
+        }),
+        1 => (0..3_u64).prop_map(|name| Request::EndCreate(statedb::NameHash(name))),
         24 => description().prop_map(|open| Request::Grant(Box::new(open))),
         6 => prop::collection::vec(description(), 1..3).prop_map(|opens| Request::Update(opens.into())),
         2 => locks_change().prop_map(|change| Request::Update(change.into())),

@@ -36,7 +36,8 @@
 //! note-late-reclaim OWNER open=ID
 //! file-changing OWNER file=NAME [open=ID] [data] [dirty]
 //! file-synced OWNER file=NAME open=ID
-//! file-deleted OWNER file=NAME
+//! file-deleted|end-create OWNER file=NAME
+//! begin-create OWNER file=NAME create_guid=NAME [exists] [replaced], if its directory is
 //! serve-share|release-share OWNER share=NAME
 //! serve-share-at OWNER share=NAME directory=PATH
 //!
@@ -118,6 +119,7 @@ scripts! {
     public_addresses,
     purge_of_an_orphan,
     remediation,
+    replayed_create,
     restarted_sidecar,
     same_persistent_id,
     serving_node,

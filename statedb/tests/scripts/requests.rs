@@ -33,6 +33,13 @@ pub(crate) fn request(
     let open = |args: &mut Arguments<'_>| args.required("open", open_id);
     Ok(match name {
         "file-deleted" => Request::FileDeleted(files.key(&args.required("file", text)?)),
+        "begin-create" => Request::BeginCreate(statedb::BeginCreate {
+            name: statedb::NameHash(files.key(&args.required("file", text)?).inode),
+            create_guid: args.required("create_guid", create_guid)?,
+            directory: args.has("replaced").into(),
+            file_exists: args.has("exists"),
+        }),
+        "end-create" => Request::EndCreate(statedb::NameHash(files.key(&args.required("file", text)?).inode)),
         "grant" => {
             let id = open(args)?;
             Request::Grant(Box::new(describe(fixtures::description(id.0), args, files)?))

@@ -77,7 +77,12 @@ fn changes() -> Log {
         1,
         Request::FileSynced(FileSynced { file, opens: vec![open], until_ns, synced: FileStamp::default() }),
     );
-    log.ask(1, Request::Update(vec![OpenDescription { delete_on_close: true, ..granted }].into()));
+    log.ask(
+        1,
+        Request::Update(
+            vec![OpenDescription { delete_on_close: true, oplock: Oplock::None, ..granted }].into(),
+        ),
+    );
     log.propose(Command::NodeDown { node: NodeId(1), incarnation: Incarnation(1), silence: None });
     log.ask(2, Request::ServeShare(share_name()));
     log.ask(2, Request::KeepFile(file));

@@ -17,9 +17,6 @@ pub enum Excuse {
     /// The durable timeout of the open had expired.
     #[display("expired")]
     Expired,
-    /// The file was marked for deletion on close. Samba closes such an open when the connection is lost.
-    #[display("deleted on close")]
-    DeletedOnClose,
     /// Other clients had the file open too, and this version of Samba never lets a client reclaim an open in
     /// that case.
     #[display("others had it open")]

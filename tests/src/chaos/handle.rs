@@ -291,8 +291,6 @@ impl Handle {
             Some(Excuse::NeverDurable)
         } else if matches!(self.doubt, Some(Doubt::Close)) {
             Some(Excuse::CloseUnderWay)
-        } else if self.deletes || matches!(self.doubt, Some(Doubt::Delete)) {
-            Some(Excuse::DeletedOnClose)
         } else if self.kind.shared && !shared.shared_opens_come_back {
             Some(Excuse::OthersHadItOpen)
         } else if opened.is_some_and(|opened| opened >= lost_at) {
@@ -522,10 +520,8 @@ impl Handle {
         let deleted = self.deletes || matches!(self.doubt, Some(Doubt::Delete));
         let presence = match deleted {
             false => Presence::Must,
-            // The request to mark the file for deletion went unanswered, and the server then refused the
-            // reclaim. In a strict share, the refusal shows that the request took effect. In a relaxed share,
-            // the reason may instead be that the open had unsynced changes.
-            true if !closed && !self.deletes && self.changes.is_relaxed() => Presence::May,
+            // The request to mark the file for deletion went unanswered.
+            true if !closed && !self.deletes => Presence::May,
             true if closed || self.open.is_durable() => Presence::MustNot,
             // The cluster does not replicate an open that is not durable, so the pending deletion may have
             // been lost with the node.

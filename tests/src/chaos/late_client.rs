@@ -214,8 +214,6 @@ impl LateClient {
                     history.note(format!("node {} after {away:?}: {err}", connected.node));
                     let excuse = if too_late || away >= TIMEOUT {
                         Some(Excuse::Expired)
-                    } else if deletes {
-                        Some(Excuse::DeletedOnClose)
                     } else {
                         shared.oracle.excuse_for(&abandoned.changes, (node, confirmed), confirmed)
                     };

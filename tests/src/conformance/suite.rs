@@ -3,9 +3,12 @@
 /// The common prefix of the durable handle suites.
 pub const SUITES: &str = "smb2.durable-";
 
+/// The reclaim test that plain Samba fails, because it closes a handle with delete-on-close at a disconnect.
+pub(super) const DELETE_ON_CLOSE_TEST: &str = "smb2.durable-open.delete_on_close2";
+
 /// Tests in which a client reconnects and must get its open back. If the proxy kills the node before the
 /// reconnect, these tests check Holdfast's main guarantee.
-pub const RECLAIM_TESTS: [&str; 16] = [
+pub const RECLAIM_TESTS: [&str; 17] = [
     "smb2.durable-open.reopen2",
     "smb2.durable-open.reopen2-lease",
     "smb2.durable-open.reopen2-lease-v2",
@@ -16,6 +19,7 @@ pub const RECLAIM_TESTS: [&str; 16] = [
     "smb2.durable-open.alloc-size",
     "smb2.durable-open.read-only",
     "smb2.durable-open.delete_on_close1",
+    DELETE_ON_CLOSE_TEST,
     "smb2.durable-v2-open.reopen2",
     "smb2.durable-v2-open.reopen2b",
     "smb2.durable-v2-open.reopen2-lease",

@@ -67,6 +67,10 @@ impl Cause {
         match status {
             _ if request.is_reclaim && request.is_durable && is_refused(request) => Some(Self::Refused),
             NtStatus::FILE_CLOSED if request.has_stale_file_id => Some(Self::StaleFileId),
+            // The server can recognise this replay by its CreateGuid.
+            NtStatus::OBJECT_NAME_COLLISION if request.command == "CREATE" && request.is_durable => {
+                Some(Self::Refused)
+            }
             NtStatus::OBJECT_NAME_COLLISION | NtStatus::OBJECT_NAME_NOT_FOUND
                 if request.is_replay && request.changes_name =>
             {

@@ -9,6 +9,7 @@ use clap::Parser;
 use serde_json::{Value, json};
 
 use crate::{
+    busy,
     chaos::{self, Fault, Options},
     cluster::{ClusterOptions, Release, Site},
     linux::{
@@ -36,6 +37,10 @@ struct Arguments {
     /// then runs once with each value of --durability.
     #[arg(long, value_name = "N", conflicts_with_all = RANDOM_ONLY)]
     clients: Option<usize>,
+    /// Instead of injecting random faults, let this many Windows and macOS clients copy, save and lock while
+    /// their nodes die. Each sync takes 8 ms longer. An error that a program would see is a failure.
+    #[arg(long, value_name = "N", conflicts_with_all = RANDOM_ONLY, conflicts_with_all = ["clients", "opens_by_grpc", "programs", "opens", "durability"])]
+    busy: Option<usize>,
     /// Instead of injecting random faults, create this many opens over gRPC, without Samba. The test lists
     /// the opens, and restarts a sidecar so that it has to load them. It also kills their node, and then
     /// reclaims half of them.
@@ -56,7 +61,8 @@ struct Arguments {
     /// Make the share of --programs continuously available. Needs Samba 4.25, and --site cluster or ctdb.
     #[arg(long, requires = "programs")]
     continuously_available: bool,
-    /// Number of faults, one after the other [default: 50; with --clients 2; with --programs 20].
+    /// Number of faults, one after the other [default: 50; with --clients 2; with --busy 5; with --programs
+    /// 20].
     #[arg(long, value_name = "N")]
     rounds: Option<usize>,
     /// Use only these faults.
@@ -195,6 +201,7 @@ async fn run_chaos(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
     let (all_kept, mut document) = match (arguments.clients, arguments.opens_by_grpc) {
         (Some(clients), _) => reconnecting_clients(&arguments, clients).await?,
         (None, Some(opens)) => many_opens(&arguments, opens).await?,
+        (None, None) if let Some(clients) = arguments.busy => busy_clients(&arguments, clients).await?,
         (None, None) if arguments.programs.is_some() => real_programs(&arguments).await?,
         (None, None) => random_faults(&arguments).await?,
     };
@@ -238,6 +245,14 @@ async fn reconnecting_clients(
         document[&name]["max_to_plain"] = json!(max);
     }
     Ok((all_kept, document))
+}
+
+async fn busy_clients(arguments: &Arguments, clients: usize) -> Result<(bool, Value), Box<dyn Error>> {
+    let evidence = arguments.evidence(&format!("busy-{}", std::process::id()));
+    let report =
+        busy::random::run(arguments.cluster()?, clients, arguments.rounds.unwrap_or(5), &evidence).await?;
+    println!("{report}");
+    Ok((report.all_kept(), report.json()))
 }
 
 async fn many_opens(arguments: &Arguments, opens: usize) -> Result<(bool, Value), Box<dyn Error>> {

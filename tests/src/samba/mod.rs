@@ -256,6 +256,13 @@ impl SambaSite {
     }
 }
 
+/// Whether a child of `smbd` is the process of a client. Samba's helpers have other names.
+pub(crate) fn serves_a_client(pid: i32) -> bool {
+    let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    let is_main = nix::unistd::getpgid(Some(Pid::from_raw(pid))) == Ok(Pid::from_raw(pid));
+    !is_main && (name.trim_end() == "smbd" || name.starts_with("smbd["))
+}
+
 /// Options that differ between nodes or between tests.
 #[derive(Clone, Debug, Default)]
 pub struct SmbdOptions {

@@ -180,6 +180,11 @@ impl SambaTools {
         let version = SambaVersion::of_smbd(&self.smbd).expect("smbd says its version");
         (version.minor, version.patch)
     }
+
+    /// Whether `smbd` reclaims a handle while its file has other opens.
+    pub fn reclaims_beside_other_opens(&self) -> bool {
+        self.release() >= (21, 1)
+    }
 }
 
 impl Home {

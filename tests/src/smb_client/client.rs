@@ -100,7 +100,7 @@ impl Session {
     /// Connects to a share: `\\server\share`.
     pub async fn tree_connect(&self, share: &str) -> Result<Tree, SmbError> {
         let response = self.connection.call_ok(wire::tree_connect(self.session_id, share)).await?;
-        Ok(Tree { session: self.clone(), tree_id: response.tree_id })
+        Ok(Tree { session: self.clone(), tree_id: response.tree_id, channel_sequence: 0, is_replay: false })
     }
 
     /// Sends an ECHO request to check that the server responds.
@@ -134,12 +134,21 @@ impl Session {
 pub struct Tree {
     session: Session,
     tree_id: u32,
+    channel_sequence: u16,
+    is_replay: bool,
 }
 
 impl Tree {
     /// The session to which this tree connect belongs.
     pub fn session(&self) -> &Session {
         &self.session
+    }
+
+    /// The same tree connect, whose requests have this ChannelSequence and perhaps the replay flag (MS-SMB2
+    /// 3.2.4.1, 3.2.7.1).
+    #[must_use]
+    pub fn with_sequence(&self, channel_sequence: u16, is_replay: bool) -> Self {
+        Self { channel_sequence, is_replay, ..self.clone() }
     }
 
     /// Opens, creates or reconnects to a file.
@@ -172,8 +181,25 @@ impl Tree {
         body: Body,
         len: usize,
     ) -> Result<Response, SmbError> {
-        let request = Request::new(command, self.session.session_id, self.tree_id, body);
-        self.session.connection.call_ok(request.charged_for(len)).await
+        self.session.connection.call_ok(self.request(command, body).charged_for(len)).await
+    }
+
+    /// Sends a compound. Fails with the status of its first request that is refused.
+    pub(super) async fn compound(&self, parts: Vec<(Command, Body)>) -> Result<Vec<Response>, SmbError> {
+        let commands = Vec::from_iter(parts.iter().map(|(command, _)| *command));
+        let requests = parts.into_iter().map(|(command, body)| self.request(command, body)).collect();
+        let responses = self.session.connection.call_compound(requests).await?;
+        match commands.into_iter().zip(&responses).find(|(_, response)| response.status != NtStatus::SUCCESS)
+        {
+            Some((command, response)) => Err(SmbError::Refused { command, status: response.status }),
+            None => Ok(responses),
+        }
+    }
+
+    fn request(&self, command: Command, body: Body) -> Request {
+        let mut request = Request::new(command, self.session.session_id, self.tree_id, body);
+        (request.channel_sequence, request.is_replay) = (self.channel_sequence, self.is_replay);
+        request
     }
 }
 
@@ -189,6 +215,12 @@ impl Opened {
     /// The server's answer to the CREATE.
     pub fn response(&self) -> &CreateResponse {
         &self.response
+    }
+
+    /// The same open, whose requests are marked like those of `tree`. See [`Tree::with_sequence`].
+    #[must_use]
+    pub fn through(&self, tree: &Tree) -> Self {
+        Self { tree: tree.clone(), ..self.clone() }
     }
 
     /// The path by which the file was opened.

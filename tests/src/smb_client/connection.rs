@@ -24,7 +24,7 @@ use tokio::{
     time::{self, Instant},
 };
 use tokio_util::{
-    bytes::{Bytes, BytesMut},
+    bytes::{BufMut, Bytes, BytesMut},
     codec::{FramedRead, LengthDelimitedCodec},
     sync::CancellationToken,
 };
@@ -63,12 +63,9 @@ pub(super) struct Connection {
     end_reason: Arc<OnceLock<String>>,
 }
 
-/// A request that is queued for the connection's background task, with the channel for its response.
-#[derive(Debug)]
-struct Submitted {
-    request: Request,
-    reply: oneshot::Sender<Response>,
-}
+/// A request or a compound that is queued for the connection's background task, with a channel for each
+/// response.
+type Submitted = Vec<(Request, oneshot::Sender<Response>)>;
 
 impl Connection {
     /// Connects to `server`. `request_timeout` is the time limit for connecting, and also for every later
@@ -113,14 +110,19 @@ impl Connection {
 
     /// Sends a request and returns its final response, whatever its status.
     pub(super) async fn call(&self, request: Request) -> Result<Response, SmbError> {
-        let command = request.command;
-        let (reply, answer) = oneshot::channel();
+        Ok(self.call_compound(vec![request]).await?.remove(0))
+    }
+
+    /// Sends related requests in one message, and returns the final response to each.
+    pub(super) async fn call_compound(&self, requests: Vec<Request>) -> Result<Vec<Response>, SmbError> {
+        let command = requests[0].command;
+        let (replies, answers): (Vec<_>, Vec<_>) = requests.iter().map(|_| oneshot::channel()).unzip();
         let exchange = async {
-            self.requests.send(Submitted { request, reply }).await.ok()?;
+            self.requests.send(requests.into_iter().zip(replies).collect()).await.ok()?;
             // A request that is sent just as the task ends stays in the channel, and is never answered.
             tokio::select! {
                 biased;
-                response = answer => response.ok(),
+                responses = futures::future::try_join_all(answers) => responses.ok(),
                 () = self.requests.closed() => None,
             }
         };
@@ -237,24 +239,32 @@ impl ConnectionTask {
 
     /// Encodes a request, or keeps it until there are enough credits.
     fn send(&mut self, submitted: Submitted) {
-        let charge = u64::from(submitted.request.credit_charge);
+        let charge: u64 = submitted.iter().map(|(request, _)| u64::from(request.credit_charge)).sum();
         if charge > self.credits {
             self.short_of_credits = Some(submitted);
             return;
         }
         self.credits -= charge;
-        submitted.request.encode(self.next_message_id, &mut self.unwritten);
-        self.unanswered.insert(self.next_message_id, submitted.reply);
-        self.next_message_id += charge;
+        let (mut message, last) = (Vec::new(), submitted.len() - 1);
+        for (at, (request, reply)) in submitted.into_iter().enumerate() {
+            message.extend(request.encode(self.next_message_id, at > 0, at < last));
+            self.unanswered.insert(self.next_message_id, reply);
+            self.next_message_id += u64::from(request.credit_charge);
+        }
+        // The transport header is a zero byte followed by a 24-bit length (MS-SMB2 2.1).
+        self.unwritten.put_u32(u32::try_from(message.len()).expect("no request has 4 GiB"));
+        self.unwritten.put_slice(&message);
     }
 
-    /// Handles a message from the server. An error ends the connection.
-    fn receive(&mut self, message: Bytes) -> Result<(), String> {
-        if message.is_empty() {
-            // An empty message is a transport-level keep-alive, so ignore it.
-            return Ok(());
+    /// Handles a message from the server. An error ends the connection. An empty message is a keep-alive.
+    fn receive(&mut self, mut message: Bytes) -> Result<(), String> {
+        while !message.is_empty() {
+            self.deliver(Response::parse(&mut message).map_err(|err| err.to_string())?)?;
         }
-        let response = Response::parse(message).map_err(|err| err.to_string())?;
+        Ok(())
+    }
+
+    fn deliver(&mut self, response: Response) -> Result<(), String> {
         if response.message_id == wire::UNSOLICITED_MESSAGE_ID {
             let notification = Break::decode(&response).map_err(|err| err.to_string())?;
             // Sending fails if nobody has subscribed to breaks, which is harmless.

@@ -20,8 +20,7 @@
 //!
 //! The client speaks dialect 3.0.2, which has durable handles v2 and leases v2 but is simpler than 3.1.1: it
 //! needs neither a pre-authentication hash nor signed tree connects. Requests are never signed, so a server
-//! that requires signing causes [`SmbError::Protocol`]. There is no encryption, multichannel, compounding,
-//! DFS or directory enumeration.
+//! that requires signing causes [`SmbError::Protocol`]. There is no encryption, channel binding or DFS.
 //!
 //! What must stay true:
 //! - Every request is answered, refused or timed out within [`Client::request_timeout`]. The server may still
@@ -45,6 +44,7 @@ pub use client::{Client, Opened, Session, Tree};
 pub use connection::Breaks;
 pub(crate) use connection::transport_codec;
 pub use error::{NtStatus, SmbError};
+pub use operations::Visit;
 pub use types::{
     AccessMask, Break, ClientGuid, ClientSystem, Command, CreateAction, CreateDisposition, CreateGuid,
     CreateOptions, CreateRequest, CreateResponse, Credentials, Durability, DurableV2Response, FileAttributes,

@@ -1,29 +1,86 @@
 //! Encodes and sends the SMB requests that operate on an open file.
 
+use std::net::IpAddr;
+
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::{
-    client::Opened,
+    client::{Opened, Tree},
     error::SmbError,
-    types::{Command, FileAttributes, LockElement, LockSequence, OplockLevel},
+    types::{Command, CreateRequest, FileAttributes, FileId, LockElement, LockSequence, OplockLevel},
     wire::{self, Body, Response, utf16},
 };
+
+/// In a compound, the FileId of the open that its CREATE makes. In an IOCTL, no file.
+const NO_FILE: FileId = FileId { persistent: u64::MAX, volatile: u64::MAX };
+
+const FILE_RENAME_INFORMATION: u8 = 10;
+const FILE_DISPOSITION_INFORMATION: u8 = 13;
+
+/// What a compound does between its CREATE and its CLOSE.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Visit {
+    /// Nothing.
+    Nothing,
+    /// Asks for the file's size and number of links.
+    Query,
+    /// Lists the directory.
+    List,
+    /// Reads the start of the file, up to this many bytes.
+    Read(u32),
+    /// Renames the file to this path.
+    Rename(String),
+    /// Deletes the file.
+    Delete,
+}
+
+impl Tree {
+    /// Opens a file, uses it and closes it in one compound, as macOS does. Returns the data that were read,
+    /// or the names that were listed, one on each line.
+    pub async fn visit(&self, request: &CreateRequest, visit: &Visit) -> Result<Vec<u8>, SmbError> {
+        const FILE_NAMES_INFORMATION: u8 = 12;
+        let pattern = utf16("*");
+        let list = Body::default().u16(33).u8(FILE_NAMES_INFORMATION).u8(0).u32(0).file_id(NO_FILE);
+        let list = list.u16(64 + 32).u16_len(pattern.len()).u32(65536).bytes(&pattern);
+        let middle = match visit {
+            Visit::Nothing => None,
+            Visit::Query => Some((Command::QueryInfo, query_standard(NO_FILE))),
+            Visit::List => Some((Command::QueryDirectory, list)),
+            Visit::Read(len) => Some((Command::Read, read(NO_FILE, 0, *len))),
+            Visit::Rename(to) => {
+                Some((Command::SetInfo, set_info(NO_FILE, FILE_RENAME_INFORMATION, &rename(to, false))))
+            }
+            Visit::Delete => Some((Command::SetInfo, set_info(NO_FILE, FILE_DISPOSITION_INFORMATION, &[1]))),
+        };
+        let parts =
+            [Some((Command::Create, wire::create(request))), middle, Some((Command::Close, close(NO_FILE)))];
+        let responses = self.compound(parts.into_iter().flatten().collect()).await?;
+        Ok(match visit {
+            Visit::List => wire::names(&responses[1])?.join("\n").into(),
+            Visit::Read(_) => wire::read_data(&responses[1])?.into(),
+            _ => Vec::new(),
+        })
+    }
+
+    /// The addresses that the server offers for further channels (MS-SMB2 2.2.32.5).
+    pub async fn network_interfaces(&self) -> Result<Vec<IpAddr>, SmbError> {
+        const FSCTL_QUERY_NETWORK_INTERFACE_INFO: u32 = 0x0014_01FC;
+        const IPV4: u8 = 2;
+        let response =
+            self.call(Command::Ioctl, fsctl(NO_FILE, FSCTL_QUERY_NETWORK_INTERFACE_INFO, &[])).await?;
+        let (entries, _) = wire::ioctl_output(&response)?.as_chunks::<152>();
+        let address = |entry: &[u8; 152]| match entry[24] {
+            IPV4 => IpAddr::from(std::array::from_fn::<_, 4, _>(|at| entry[28 + at])),
+            _ => IpAddr::from(std::array::from_fn::<_, 16, _>(|at| entry[32 + at])),
+        };
+        Ok(entries.iter().map(address).collect())
+    }
+}
 
 impl Opened {
     /// Reads up to `len` bytes (MS-SMB2 2.2.19).
     pub async fn read(&self, offset: u64, len: u32) -> Result<Vec<u8>, SmbError> {
-        let body = Body::default()
-            .u16(49)
-            .u8(0)
-            .u8(0)
-            .u32(len)
-            .u64(offset)
-            .file_id(self.file_id())
-            .u32(0) // MinimumCount
-            .u32(0) // Channel
-            .u32(0) // RemainingBytes
-            .u32(0) // ReadChannelInfo
-            .u8(0); // the one byte of Buffer that must be there
+        let body = read(self.file_id(), offset, len);
         let response = self.tree.transfer(Command::Read, body, len as usize).await?;
         wire::read_data(&response).map(<[u8]>::to_vec)
     }
@@ -124,16 +181,11 @@ impl Opened {
 
     /// Renames the file to a path below the share (MS-FSCC 2.4.42.2).
     pub async fn rename(&self, new_path: &str, replace: bool) -> Result<(), SmbError> {
-        const FILE_RENAME_INFORMATION: u8 = 10;
-        let name = utf16(new_path);
-        let information =
-            Body::default().u8(replace.into()).bytes(&[0; 7]).u64(0).u32_len(name.len()).bytes(&name);
-        self.set_info(FILE_RENAME_INFORMATION, &information.0).await
+        self.set_info(FILE_RENAME_INFORMATION, &rename(new_path, replace)).await
     }
 
     /// Sets whether the file is deleted when its last open is closed (MS-FSCC 2.4.11).
     pub async fn set_delete_pending(&self, delete_pending: bool) -> Result<(), SmbError> {
-        const FILE_DISPOSITION_INFORMATION: u8 = 13;
         self.set_info(FILE_DISPOSITION_INFORMATION, &[delete_pending.into()]).await
     }
 
@@ -156,6 +208,11 @@ impl Opened {
         // buffer.
         let body = Body::default().u16(41).u8(2).u8(3).u32(24).bytes(&[0; 16]).file_id(self.file_id()).u8(0);
         self.tree.call(Command::QueryInfo, body).await.map(drop)
+    }
+
+    /// Asks for the file's size and number of links, and drops the result.
+    pub async fn query(&self) -> Result<(), SmbError> {
+        self.tree.call(Command::QueryInfo, query_standard(self.file_id())).await.map(drop)
     }
 
     /// Replaces the file's attributes.
@@ -181,8 +238,7 @@ impl Opened {
 
     /// Closes the open (MS-SMB2 2.2.15).
     pub async fn close(&self) -> Result<(), SmbError> {
-        let body = Body::default().u16(24).u16(0).u32(0).file_id(self.file_id());
-        self.tree.call(Command::Close, body).await.map(drop)
+        self.tree.call(Command::Close, close(self.file_id())).await.map(drop)
     }
 
     /// SET_INFO with FileBasicInformation (MS-SMB2 2.2.39; MS-FSCC 2.4.7). Zero leaves a field unchanged.
@@ -200,41 +256,78 @@ impl Opened {
 
     /// SET_INFO (MS-SMB2 2.2.39).
     async fn set_info(&self, class: u8, information: &[u8]) -> Result<(), SmbError> {
-        const INFO_FILE: u8 = 1;
-        const BUFFER_OFFSET: u16 = 64 + 32;
-        let body = Body::default()
-            .u16(33)
-            .u8(INFO_FILE)
-            .u8(class)
-            .u32_len(information.len())
-            .u16(BUFFER_OFFSET)
-            .u16(0)
-            .u32(0) // AdditionalInformation
-            .file_id(self.file_id())
-            .bytes(information);
+        let body = set_info(self.file_id(), class, information);
         self.tree.transfer(Command::SetInfo, body, information.len()).await.map(drop)
     }
 
     /// IOCTL (MS-SMB2 2.2.31).
     async fn fsctl(&self, code: u32, input: &[u8]) -> Result<Response, SmbError> {
-        const INPUT_OFFSET: u32 = 64 + 56;
-        const OUTPUT_LEN_MAX: u32 = 32;
-        const IS_FSCTL: u32 = 1;
-        let body = Body::default()
-            .u16(57)
-            .u16(0)
-            .u32(code)
-            .file_id(self.file_id())
-            .u32(INPUT_OFFSET)
-            .u32_len(input.len())
-            .u32(0) // MaxInputResponse
-            .u32(0) // OutputOffset
-            .u32(0) // OutputCount
-            .u32(OUTPUT_LEN_MAX)
-            .u32(IS_FSCTL)
-            .u32(0)
-            // StructureSize includes one byte of the buffer, so send a zero byte if there is no input.
-            .bytes(if input.is_empty() { &[0] } else { input });
+        let body = fsctl(self.file_id(), code, input);
         self.tree.call(Command::Ioctl, body).await
     }
+}
+
+fn read(file: FileId, offset: u64, len: u32) -> Body {
+    Body::default()
+        .u16(49)
+        .u8(0)
+        .u8(0)
+        .u32(len)
+        .u64(offset)
+        .file_id(file)
+        .u32(0) // MinimumCount
+        .u32(0) // Channel
+        .u32(0) // RemainingBytes
+        .u32(0) // ReadChannelInfo
+        .u8(0) // the one byte of Buffer that must be there
+}
+
+fn set_info(file: FileId, class: u8, information: &[u8]) -> Body {
+    const INFO_FILE: u8 = 1;
+    const BUFFER_OFFSET: u16 = 64 + 32;
+    Body::default()
+        .u16(33)
+        .u8(INFO_FILE)
+        .u8(class)
+        .u32_len(information.len())
+        .u16(BUFFER_OFFSET)
+        .u16(0)
+        .u32(0) // AdditionalInformation
+        .file_id(file)
+        .bytes(information)
+}
+
+fn fsctl(file: FileId, code: u32, input: &[u8]) -> Body {
+    const INPUT_OFFSET: u32 = 64 + 56;
+    const OUTPUT_LEN_MAX: u32 = 65536;
+    const IS_FSCTL: u32 = 1;
+    Body::default()
+        .u16(57)
+        .u16(0)
+        .u32(code)
+        .file_id(file)
+        .u32(INPUT_OFFSET)
+        .u32_len(input.len())
+        .u32(0) // MaxInputResponse
+        .u32(0) // OutputOffset
+        .u32(0) // OutputCount
+        .u32(OUTPUT_LEN_MAX)
+        .u32(IS_FSCTL)
+        .u32(0)
+        // StructureSize includes one byte of the buffer, so send a zero byte if there is no input.
+        .bytes(if input.is_empty() { &[0] } else { input })
+}
+
+fn rename(new_path: &str, replace: bool) -> Vec<u8> {
+    let name = utf16(new_path);
+    Body::default().u8(replace.into()).bytes(&[0; 7]).u64(0).u32_len(name.len()).bytes(&name).0
+}
+
+/// QUERY_INFO for FileStandardInformation (MS-SMB2 2.2.37; MS-FSCC 2.4.47).
+fn query_standard(file: FileId) -> Body {
+    Body::default().u16(41).u8(1).u8(5).u32(24).bytes(&[0; 16]).file_id(file).u8(0)
+}
+
+fn close(file: FileId) -> Body {
+    Body::default().u16(24).u16(0).u32(0).file_id(file)
 }

@@ -54,6 +54,8 @@ pub enum Command {
     Ioctl = 0x000B,
     /// Check whether the server answers.
     Echo = 0x000D,
+    /// List a directory.
+    QueryDirectory = 0x000E,
     /// Ask for a property of an open file, or of its volume.
     QueryInfo = 0x0010,
     /// Change a property of an open file.

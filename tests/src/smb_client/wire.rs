@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use tokio_util::bytes::{BufMut, Bytes};
+use tokio_util::bytes::Bytes;
 
 use super::{
     error::{NtStatus, SmbError},
@@ -42,12 +42,24 @@ pub(super) struct Request {
     pub(super) tree_id: u32,
     /// CreditCharge: the number of MessageIds that the request uses.
     pub(super) credit_charge: u16,
+    /// ChannelSequence.
+    pub(super) channel_sequence: u16,
+    /// SMB2_FLAGS_REPLAY_OPERATION.
+    pub(super) is_replay: bool,
     body: Vec<u8>,
 }
 
 impl Request {
     pub(super) fn new(command: Command, session_id: u64, tree_id: u32, body: Body) -> Self {
-        Self { command, session_id, tree_id, credit_charge: 1, body: body.0 }
+        Self {
+            command,
+            session_id,
+            tree_id,
+            credit_charge: 1,
+            channel_sequence: 0,
+            is_replay: false,
+            body: body.0,
+        }
     }
 
     /// Sets `credit_charge` high enough to cover `len` bytes of payload, either in the request or in its
@@ -57,29 +69,31 @@ impl Request {
         Self { credit_charge, ..self }
     }
 
-    /// Appends the message in its format for TCP: length (MS-SMB2 2.1), header (2.2.1.2) and body.
-    pub(super) fn encode(&self, message_id: u64, out: &mut impl BufMut) {
-        let len = u32::try_from(HEADER_LEN + self.body.len()).expect("no request has 4 GiB");
+    /// Encodes the header (MS-SMB2 2.2.1.2) and the body. `is_related` and `has_next` give the request's
+    /// place in a compound (MS-SMB2 3.2.4.1.4).
+    pub(super) fn encode(&self, message_id: u64, is_related: bool, has_next: bool) -> Vec<u8> {
+        const RELATED_OPERATIONS: u32 = 0x4;
+        const REPLAY_OPERATION: u32 = 0x2000_0000;
+        let len = HEADER_LEN + self.body.len();
+        let next = if has_next { len.next_multiple_of(8) } else { 0 };
         let header = Body::default()
             .bytes(b"\xFESMB")
             .u16(64) // StructureSize
             .u16(self.credit_charge)
-            .u32(0) // ChannelSequence: there is one channel
+            .u32(self.channel_sequence.into())
             .u16(self.command as u16)
             .u16(CREDITS_WANTED)
-            .u32(0) // Flags
-            .u32(0) // NextCommand: nothing is compounded
+            .u32(
+                (u32::from(is_related) * RELATED_OPERATIONS) | (u32::from(self.is_replay) * REPLAY_OPERATION),
+            )
+            .u32_len(next)
             .u64(message_id)
             .u32(0)
             .u32(self.tree_id)
             .u64(self.session_id)
             .bytes(&[0; 16]); // Signature: unsigned
         debug_assert_eq!(header.0.len(), HEADER_LEN);
-        // The transport header is a zero byte followed by a 24-bit length, so we can write it as one
-        // big-endian `u32`.
-        out.put_u32(len);
-        out.put_slice(&header.0);
-        out.put_slice(&self.body);
+        header.bytes(&self.body).bytes(&vec![0; next.saturating_sub(len)]).0
     }
 }
 
@@ -381,11 +395,34 @@ pub(super) fn write_count(response: &Response) -> Result<u32, SmbError> {
     response.body("WRITE response", 17)?.u32(4)
 }
 
-/// The key of a SRV_REQUEST_RESUME_KEY response (MS-SMB2 2.2.32.3).
-pub(super) fn resume_key(response: &Response) -> Result<[u8; 24], SmbError> {
+/// The output of an IOCTL response (MS-SMB2 2.2.32).
+pub(super) fn ioctl_output(response: &Response) -> Result<&[u8], SmbError> {
     let name = "IOCTL response";
     let body = response.body(name, 49)?;
-    Structure { name, bytes: response.buffer(name, body.u32(32)?, body.u32(36)?)? }.array(0)
+    response.buffer(name, body.u32(32)?, body.u32(36)?)
+}
+
+/// The key of a SRV_REQUEST_RESUME_KEY response (MS-SMB2 2.2.32.3).
+pub(super) fn resume_key(response: &Response) -> Result<[u8; 24], SmbError> {
+    Structure { name: "IOCTL response", bytes: ioctl_output(response)? }.array(0)
+}
+
+/// The sorted names in a QUERY_DIRECTORY response with FileNamesInformation (MS-SMB2 2.2.34; MS-FSCC 2.4.33).
+pub(super) fn names(response: &Response) -> Result<Vec<String>, SmbError> {
+    let name = "QUERY_DIRECTORY response";
+    let body = response.body(name, 9)?;
+    let mut rest = Structure { name, bytes: response.buffer(name, body.u16(2)?.into(), body.u32(4)?)? };
+    let mut names = Vec::new();
+    loop {
+        let (units, _) = rest.slice(12, rest.u32(8)?)?.as_chunks();
+        names.push(String::from_utf16_lossy(&Vec::from_iter(units.iter().copied().map(u16::from_le_bytes))));
+        let next = rest.u32(0)?;
+        if next == 0 {
+            names.sort();
+            return Ok(names);
+        }
+        rest.bytes = rest.bytes.get(next as usize..).unwrap_or_default();
+    }
 }
 
 impl Break {
@@ -428,17 +465,19 @@ pub(super) struct Response {
 }
 
 impl Response {
-    /// Decodes the header (MS-SMB2 2.2.1).
-    pub(super) fn parse(message: Bytes) -> Result<Self, SmbError> {
+    /// Decodes the header of the first response in `message` (MS-SMB2 2.2.1), and removes that response.
+    pub(super) fn parse(message: &mut Bytes) -> Result<Self, SmbError> {
         const ASYNC_COMMAND: u32 = 0x0000_0002;
-        let header = Structure { name: "packet header", bytes: &message };
+        let header = Structure { name: "packet header", bytes: message };
         if header.array(0)? != *b"\xFESMB" {
             return Err(header.wrong(format!("ProtocolId {:02x?}", &message[..4])));
         }
         header.array::<HEADER_LEN>(0)?;
-        if header.u32(20)? != 0 {
-            return Err(header.wrong("a compounded response to a single request".into()));
-        }
+        let len = match header.u32(20)? as usize {
+            0 => message.len(),
+            next if (HEADER_LEN..message.len()).contains(&next) => next,
+            next => return Err(header.wrong(format!("NextCommand {next} in {} bytes", message.len()))),
+        };
         let status = NtStatus(header.u32(8)?);
         Ok(Self {
             status,
@@ -447,7 +486,7 @@ impl Response {
             message_id: header.u64(24)?,
             tree_id: header.u32(36)?,
             session_id: header.u64(40)?,
-            bytes: message,
+            bytes: message.split_to(len),
         })
     }
 

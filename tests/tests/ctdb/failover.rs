@@ -30,7 +30,7 @@ pub(crate) async fn clients_find_their_files(mut cluster: Cluster) {
     let late = conflicting_opens_after_the_recovery_are_granted_and_the_reclaims_refused(&cluster).await;
     let attributes = a_stat_open_does_not_prevent_a_reclaim(&cluster).await;
     let stale = a_cache_whose_break_has_died_with_the_node_is_not_given_back(&cluster).await;
-    let deleted = files_that_the_node_should_have_deleted_are_gone_when_a_client_comes(&cluster).await;
+    let deleted = files_that_are_marked_for_deletion_are_gone_when_a_client_wants_their_names(&cluster).await;
 
     cluster.kill(0).unwrap();
 
@@ -237,9 +237,9 @@ async fn a_cache_whose_break_has_died_with_the_node_is_not_given_back(
 }
 
 /// CTDB may finish its recovery before Holdfast notices the node's death. A client that connects between
-/// these two events must not see files whose deletion was pending on the dead node. One such file cannot be
-/// deleted yet, because it is open on another node. The new client must not have to wait for that deletion.
-async fn files_that_the_node_should_have_deleted_are_gone_when_a_client_comes(
+/// these two events must be able to use the names of files that a client of the dead node has marked for
+/// deletion. One such file cannot be deleted yet, because it is open on another node.
+async fn files_that_are_marked_for_deletion_are_gone_when_a_client_wants_their_names(
     cluster: &Cluster,
 ) -> impl AsyncFnOnce(&Cluster) + use<> {
     let owner = ConnectedClient::connect(cluster, 0).await;
@@ -257,12 +257,12 @@ async fn files_that_the_node_should_have_deleted_are_gone_when_a_client_comes(
     }
     async move |cluster: &Cluster| {
         let newcomer = ConnectedClient::connect(cluster, 2).await;
-        newcomer.share.create(CreateRequest::new("first open")).await.unwrap();
-
         let directory = cluster.site().share_dir();
         for path in ["marked", "marked too"] {
-            assert!(!directory.join(path).exists(), "{path}");
+            let new = CreateRequest { disposition: CreateDisposition::Create, ..CreateRequest::new(path) };
+            newcomer.share.create(new).await.unwrap();
         }
+        assert_refused(newcomer.share.create(CreateRequest::new("in use")).await, NtStatus::DELETE_PENDING);
         assert!(directory.join("in use").exists());
         in_use.close().await.unwrap();
         wait::until!(!directory.join("in use").exists(), "the deletion after the last close");

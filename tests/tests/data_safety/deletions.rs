@@ -1,19 +1,26 @@
-//! Tests files whose deletion was pending when their node died. The result must be the same as after a lost
-//! connection.
+//! Tests the deletion of files whose delete-on-close handles have ended without their clients. The result
+//! must be the same as when plain Samba closes such a handle.
 
 use futures::future::join_all;
 use harness::storage::{HangingFile, private_mounts};
 
-use crate::data_safety::scene::{Mode, NEW, OLD, Scene, TIMEOUT, Visitor, assert_none, reading, sharing};
+use crate::data_safety::scene::{
+    EXPIRES_AT_ONCE, Mode, NEW, OLD, Scene, TIMEOUT, Visitor, assert_none, reading, sharing,
+};
 use crate::prelude::*;
 
 /// How long a test waits for a deletion that must not happen.
 const NO_DELETION_WITHIN: Duration = Duration::from_millis(1500);
 
-/// Creates a file, and marks it for deletion through a durable open.
+/// Creates a file, and marks it for deletion through a durable open that nobody reclaims.
 async fn mark(client: &Visitor, path: &str) {
     client.write(path, OLD).await;
-    client.open(path).await.set_delete_pending(true).await.unwrap();
+    client
+        .durable(CreateRequest::durable_v2_with_lease(path).durable_v2_for(EXPIRES_AT_ONCE))
+        .await
+        .set_delete_pending(true)
+        .await
+        .unwrap();
 }
 
 /// Saves a file as an editor does.
@@ -42,7 +49,7 @@ async fn a_pending_deletion_never_hits_a_file_that_was_saved_afterwards() {
             alice.write(path, OLD).await;
             of_bob.push(bob.durable(reading(path).durable_v2_for(BOBS_TIMEOUT)).await);
             let options = CreateOptions::NON_DIRECTORY_FILE | CreateOptions::DELETE_ON_CLOSE;
-            alice.durable(CreateRequest { options, ..sharing(path) }).await;
+            alice.durable(CreateRequest { options, ..sharing(path).durable_v2_for(EXPIRES_AT_ONCE) }).await;
         }
 
         // Disconnect Bob first. If Alice went first, Bob would be asked to close his handle.
@@ -228,7 +235,7 @@ async fn a_refused_open_does_not_cancel_a_pending_deletion() {
     alice.write("file", OLD).await;
     let of_bob = bob.durable(reading("file")).await;
     let options = CreateOptions::NON_DIRECTORY_FILE | CreateOptions::DELETE_ON_CLOSE;
-    alice.durable(CreateRequest { options, ..sharing("file") }).await;
+    alice.durable(CreateRequest { options, ..sharing("file").durable_v2_for(EXPIRES_AT_ONCE) }).await;
 
     scene.fail([&bob, &alice]).await;
 
@@ -283,11 +290,11 @@ async fn a_deletion_beside_another_open_raises_no_alarm() {
     first.close().await.unwrap();
 
     let (_, session, carol) = new_client(&scene.cluster, 0).await;
-    let of_carol = carol.create(sharing("shared")).await.unwrap();
+    let of_carol = carol.create(sharing("shared").durable_v2_for(EXPIRES_AT_ONCE)).await.unwrap();
     let of_bob = bob.tree.create(CreateRequest::new("shared")).await.unwrap();
     of_carol.set_delete_pending(true).await.unwrap();
     scene.smbd().kill_child(session.client_address()).await.unwrap();
-    wait::until!(scene.cluster.sidecar_log(0).contains("the delete-on-close of a dead"), "the deleter");
+    wait::until!(scene.cluster.sidecar_log(0).contains("the delete-on-close of a lost"), "the deleter");
     of_bob.close().await.unwrap();
     assert!(!scene.path("shared").exists());
     let log = scene.cluster.sidecar_log(0);

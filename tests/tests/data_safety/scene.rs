@@ -146,7 +146,11 @@ impl Scene {
     }
 }
 
+/// The timeout of a handle that expires as soon as it is disconnected.
+pub(crate) const EXPIRES_AT_ONCE: Duration = Duration::from_millis(1);
+
 /// A client machine that is connected to a share.
+#[derive(Clone)]
 pub(crate) struct Visitor {
     client: Client,
     share: String,

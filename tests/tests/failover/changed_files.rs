@@ -160,7 +160,7 @@ async fn an_open_survives_what_usually_happens_to_its_file() {
 
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
     reclaim_all(&share, &cases, opens).await;
-    assert_only_others_deletions_are_survived(&share, deleted, &directory).await;
+    assert_deletions_wait_for_the_close(&share, deleted, &directory).await;
     // Because the open has a lease, smbd refuses a reclaim under the old name but keeps the open.
     assert_refused(share.create(by_old_name).await, NtStatus::INVALID_PARAMETER);
     let renamed = share.create(by_new_name).await.unwrap();
@@ -241,8 +241,9 @@ async fn without_holdfast_opens_of_files_with_unusual_metadata_survive_a_lost_co
 
     let (_session, share) = smbd.connect(&client).await.unwrap();
     reclaim_all(&share, &cases, opens).await;
-    assert_only_others_deletions_are_survived(&share, deleted, &directory).await;
-    for open in of_linux {
+    let [marked, unlinked, own] = deleted;
+    assert_deletions_wait_for_the_close(&share, [marked, unlinked], &directory).await;
+    for open in of_linux.into_iter().chain([own]) {
         assert_no_reclaim(&share, &open).await;
     }
 }
@@ -265,18 +266,18 @@ async fn open_and_delete(share: &Tree) -> [Opened; 3] {
     [marked, unlinked, own]
 }
 
-async fn assert_only_others_deletions_are_survived(share: &Tree, opens: [Opened; 3], directory: &Path) {
-    let [marked, unlinked, own] = opens;
-    for open in [marked, unlinked] {
+async fn assert_deletions_wait_for_the_close(
+    share: &Tree,
+    opens: impl IntoIterator<Item = Opened>,
+    directory: &Path,
+) {
+    for open in opens {
         let open = reclaim(share, &open).await.unwrap_or_else(|lost| panic!("{}: {lost:?}", open.path()));
         open.write(0, b"temporary").await.unwrap();
         assert_eq!(open.read(0, 9).await.unwrap(), b"temporary");
         open.close().await.unwrap();
         assert!(!directory.join(open.path()).exists(), "{}", open.path());
     }
-    assert_no_reclaim(share, &own).await;
-    share.create(CreateRequest::new("first open")).await.unwrap();
-    assert!(!directory.join("own").exists());
 }
 
 /// Writes to the file of a disconnected open, so that the owner's reclaim is refused. Another client then

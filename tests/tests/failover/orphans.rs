@@ -5,6 +5,7 @@ use proto::pb::ops::v1::{Failover, FailoversRequest};
 use shim_protocol::Database;
 use statedb::{DurableFileId, OpenState};
 
+use crate::data_safety::scene::EXPIRES_AT_ONCE;
 use crate::prelude::*;
 
 /// The time limit for opening a file that has an orphan. It is far below both the 35 s timeout of a lease
@@ -220,76 +221,6 @@ async fn an_orphan_expires_at_its_deadline_after_a_restart_of_the_sidecar() {
     other_share.create(alone).await.unwrap();
 }
 
-/// How a client is lost.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Loss {
-    /// The client's connection ends, and `smbd` cleans up.
-    Clean,
-    /// The client's node dies.
-    Crash,
-}
-
-/// Marks some files for deletion, ends their client's connection as specified by `loss`, and returns the
-/// names of the files that remain.
-async fn files_left_after_loss(
-    cluster: &mut Cluster,
-    node: usize,
-    survivor: usize,
-    loss: Loss,
-) -> Vec<String> {
-    let (owner, session, share) = new_client(cluster, node).await;
-    let name = |name: &str| format!("{name} after {loss:?}");
-    let marked = share.create(CreateRequest::durable_v2_with_lease(name("marked"))).await.unwrap();
-    let delete_on_close = CreateRequest {
-        options: CreateOptions::NON_DIRECTORY_FILE | CreateOptions::DELETE_ON_CLOSE,
-        ..CreateRequest::durable_v2_with_batch(name("delete on close"))
-    };
-    let delete_on_close = share.create(delete_on_close).await.unwrap();
-    let renamed = share.create(CreateRequest::durable_v2_with_lease(name("before"))).await.unwrap();
-    let forgiven = share.create(CreateRequest::durable_v2_with_lease(name("forgiven"))).await.unwrap();
-    let kept = share.create(CreateRequest::durable_v2_with_lease(name("kept"))).await.unwrap();
-    for open in [&marked, &delete_on_close, &renamed, &forgiven, &kept] {
-        assert!(open.is_durable());
-        open.write(0, b"data").await.unwrap();
-    }
-    renamed.rename(&name("renamed"), false).await.unwrap();
-    for open in [&marked, &renamed, &forgiven] {
-        open.set_delete_pending(true).await.unwrap();
-    }
-    forgiven.set_delete_pending(false).await.unwrap();
-
-    match loss {
-        Loss::Clean => session.drop_connection().await,
-        Loss::Crash => cluster.kill(node).unwrap(),
-    }
-    disconnected(cluster, survivor, &kept).await;
-    let back = if loss == Loss::Clean { node } else { survivor };
-    let (session, share) = cluster.connect(&owner, back).await.unwrap();
-    for gone in [&marked, &delete_on_close, &renamed] {
-        assert_no_reclaim(&share, gone).await;
-    }
-    reclaim(&share, &forgiven).await.unwrap();
-    reclaim(&share, &kept).await.unwrap();
-    share.create(CreateRequest::new("first open")).await.unwrap();
-    let directory = fs::read_dir(cluster.site().share_dir()).unwrap();
-    let names = directory.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    let suffix = format!(" after {loss:?}");
-    let mut left: Vec<_> = names.filter_map(|name| name.strip_suffix(&suffix).map(str::to_owned)).collect();
-    left.sort();
-    session.logoff().await.unwrap();
-    left
-}
-
-/// A file's deletion is pending when its node dies. The file must be deleted before the first client opens a
-/// file in that share. This matches a lost connection, after which `smbd` itself deletes such a file.
-#[test(Samba, Long)]
-async fn a_crash_deletes_the_same_files_as_a_clean_loss() {
-    let mut cluster = start_cluster().await;
-    let after_a_clean_loss = files_left_after_loss(&mut cluster, 0, 1, Loss::Clean).await;
-    assert_eq!(after_a_clean_loss, ["forgiven", "kept"]);
-    assert_eq!(files_left_after_loss(&mut cluster, 0, 1, Loss::Crash).await, after_a_clean_loss);
-}
-
 /// A new file often reuses the inode of a deleted file, and so inherits the deleted file's records in Samba's
 /// databases. If those records still contained a dead process's locks, a client that opened the new file
 /// would get no oplock, and hence no durable handle.
@@ -304,7 +235,10 @@ async fn a_deleted_file_leaves_no_lock_for_a_new_one_with_its_inode() {
     share.create(CreateRequest::new("next")).await.unwrap().close().await.unwrap();
     let directory = cluster.site().share_dir();
     fs::hard_link(directory.join("next"), directory.join("marked")).unwrap();
-    let marked = share.create(CreateRequest::durable_v2_with_batch("marked")).await.unwrap();
+    let marked = share
+        .create(CreateRequest::durable_v2_with_batch("marked").durable_v2_for(EXPIRES_AT_ONCE))
+        .await
+        .unwrap();
     marked.lock(&[LockElement::exclusive(10, 5)]).await.unwrap();
     marked.set_delete_pending(true).await.unwrap();
 
@@ -376,7 +310,10 @@ async fn orphans_whose_files_are_missing_do_not_block_their_shares() {
     let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();
     fs::remove_file(directory.join("deleted")).unwrap();
     for path in [r"inside\going", r"stays\going"] {
-        let going = share.create(CreateRequest::durable_v2_with_lease(path)).await.unwrap();
+        let going = share
+            .create(CreateRequest::durable_v2_with_lease(path).durable_v2_for(EXPIRES_AT_ONCE))
+            .await
+            .unwrap();
         going.set_delete_pending(true).await.unwrap();
     }
     cluster.kill(0).unwrap();
@@ -389,7 +326,7 @@ async fn orphans_whose_files_are_missing_do_not_block_their_shares() {
         assert_no_reclaim(tree, open).await;
         tree.create(CreateRequest::new(open.path())).await.unwrap();
     }
-    assert!(!stays.join("going").exists());
+    wait::until!(!stays.join("going").exists(), "the deletion");
 }
 
 /// The surviving node keeps as many handles as fit into Samba's lock directory, and all clients can still

@@ -192,8 +192,7 @@ async fn an_open_survives_the_loss_of_its_connection_while_a_new_leader_is_elect
         let open = share.create(open.reconnect_request()).await.unwrap();
         open.write(0, b"still mine").await.unwrap();
     }
-    assert_no_reclaim(&share, &going).await;
-    share.create(CreateRequest::new("first open")).await.unwrap();
+    reclaim(&share, &going).await.unwrap().close().await.unwrap();
     assert!(!cluster.site().share_dir().join("going").exists());
 }
 

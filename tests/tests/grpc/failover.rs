@@ -38,7 +38,8 @@ async fn each_kind_of_handle_is_reclaimed_at_another_node_with_its_lease_or_oplo
         opens.extend(open_files(alpha, &client, kind).await);
     }
     let uncached = OpenDescription { oplock: Oplock::None, ..client.description("uncached") };
-    let deleted = OpenDescription { delete_on_close: true, ..client.description("deleted") };
+    let deleted =
+        OpenDescription { delete_on_close: true, oplock: Oplock::None, ..client.description("deleted") };
     let [closed, dirty] = ["closed", "dirty"].map(|path| client.description(path));
     try_join_all([&uncached, &deleted, &closed, &dirty].map(|open| alpha.grant(open))).await.unwrap();
     alpha.close(closed.durable_file_id).await.unwrap();

@@ -8,6 +8,7 @@ use proto::pb::smb::v1::RemediationStep;
 use statedb::ClusterVersion;
 
 use super::{at_all_addresses, public_addresses::node_with_address};
+use crate::data_safety::scene::EXPIRES_AT_ONCE;
 use crate::false_greens::damages::Site;
 use crate::prelude::*;
 
@@ -52,7 +53,10 @@ fn rehearsals_and_deletions_have_the_groups_of_the_logon() {
         site.cluster.0.wait_until("a successful rehearsal", 0, is_green).await.unwrap();
 
         let options = CreateOptions::NON_DIRECTORY_FILE | CreateOptions::DELETE_ON_CLOSE;
-        let request = CreateRequest { options, ..CreateRequest::durable_v2_with_lease(r"team\~$file") };
+        let request = CreateRequest {
+            options,
+            ..CreateRequest::durable_v2_with_lease(r"team\~$file").durable_v2_for(EXPIRES_AT_ONCE)
+        };
         let _open = share.create(request).await.unwrap();
         let cluster = &site.cluster.0;
         cluster.smbd(0).kill_child(session.client_address()).await.unwrap();

@@ -104,29 +104,33 @@ fn a_client_ends_with_its_last_address_or_when_its_share_is_wanted() {
     });
 }
 
-/// The control is a second client, whose floating address does not move. Its channel must not be reset.
-#[test(Samba, Networks)]
-fn all_channels_of_an_idle_client_are_reset_after_the_death_of_its_machine() {
+/// Nothing would reset a channel to the fixed address of a dead machine. Plain Samba offers that address.
+#[test(EverySamba, Networks)]
+fn a_multichannel_client_is_offered_only_the_address_that_moves_with_it() {
     on_machines(3, async |machines| {
-        let mut cluster = Cluster::start(options(machines)).await.unwrap();
-        let address = Machine::free_address();
-        let staying = Machine::free_ipv6_address();
-        [address, staying].into_iter().for_each(|address| machines[0].add_address(address));
-        let (client, channels, open) = with_two_channels(&cluster, address).await;
-        let (_, [_, control], _) = with_two_channels(&cluster, staying).await;
-        until_known(&cluster, &control).await;
-        wait::let_pass(
-            "the next poll, which finds the channels of these connections",
-            Duration::from_millis(1500),
-        )
-        .await;
-        machines[0].unplug();
-        cluster.kill(0).unwrap();
-        machines[1].add_address(address);
-        assert_ended(&channels, &cluster).await;
-        let (_session, share) = connect(&client, address, SHARE).await.unwrap();
-        reclaim(&share, &open).await.unwrap();
-        assert!(timeout(Duration::ZERO, control.ended()).await.is_err(), "something else has reset it");
+        let addresses = [Machine::free_address(), Machine::free_ipv6_address()];
+        addresses.into_iter().for_each(|address| machines[0].add_address(address));
+        let mut options = options(machines);
+        // Samba lists only the first of the two.
+        let listed = format!("{} {}/24", machines[0].address(), addresses[0]);
+        options.smbd.global_options.push(("interfaces".to_owned(), listed));
+        for options in options.plain_and_protected() {
+            let cluster = Cluster::start(options).await.unwrap();
+            for address in addresses {
+                let client = Client::new(cluster.credentials());
+                let (_session, share) = connect(&client, address, SHARE).await.unwrap();
+                let offered = share.network_interfaces().await.unwrap();
+                if !cluster.has_holdfast() {
+                    assert!(offered.contains(&cluster.smb_address(0).ip()), "{offered:?}");
+                    continue;
+                }
+                assert_eq!(offered, [address]);
+                // One process serves both connections, and cannot tell which of the two addresses is asked
+                // for.
+                let _second = client.connect(cluster.smb_address(0)).await.unwrap();
+                assert_eq!(share.network_interfaces().await.unwrap(), [] as [IpAddr; 0]);
+            }
+        }
     });
 }
 

@@ -1,6 +1,6 @@
 //! Checks that Holdfast never refuses a request after Samba has already changed something for that request.
 
-use crate::data_safety::scene::{Mode, NEW, OLD, Scene, reading, sharing};
+use crate::data_safety::scene::{EXPIRES_AT_ONCE, Mode, NEW, OLD, Scene, reading, sharing};
 use crate::prelude::*;
 
 const OVERWRITING: [CreateDisposition; 3] =
@@ -12,7 +12,11 @@ const NO_DELETION_WITHIN: Duration = Duration::from_millis(1500);
 
 fn deleting(path: &str) -> CreateRequest {
     let options = CreateOptions::NON_DIRECTORY_FILE | CreateOptions::DELETE_ON_CLOSE;
-    CreateRequest { options, desired_access: AccessMask::READ_DATA | AccessMask::DELETE, ..sharing(path) }
+    CreateRequest {
+        options,
+        desired_access: AccessMask::READ_DATA | AccessMask::DELETE,
+        ..sharing(path).durable_v2_for(EXPIRES_AT_ONCE)
+    }
 }
 
 /// Alice has a file open with delete-on-close, and Bob has it open for reading. Their node dies. The deletion

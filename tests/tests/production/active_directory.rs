@@ -127,8 +127,7 @@ impl Domain {
     fn assert_clients(&mut self, expected: &str, fault: impl FnOnce(&mut [Machine; 3])) {
         assert!(self.standby_accepts_a_ticket());
         self.machines[0].run(&format!("chown 'root:{STAFF}' projects && chmod 2770 projects"));
-        let run =
-            format!("PYTHONPATH={PYTHON_PACKAGES} timeout 400 python3 client.py {expected} 192.0.2.1 2>&1");
+        let run = format!("PYTHONPATH={PYTHON_PACKAGES} timeout 400 python3 client.py {expected} 2>&1");
         let printed = thread::scope(|scope| {
             let clients = scope.spawn(|| self.dc.run(&run));
             let are_ready = || self.dc.output(&format!("test -e {expected}.ready")).status.success();

@@ -119,6 +119,7 @@ fn stored_record(record: Record) -> Option<StoredRecord> {
         Record::DatabaseCluster(_) => (11, Vec::new()),
         Record::Transaction(newest) => (12, newest.database.as_bytes().into()),
         Record::Row((database, id), _) => (13, [database.as_bytes(), id].concat()),
+        Record::Creation(name, _) => (14, name.0.to_be_bytes().into()),
         Record::AddressList(_) => (65, Vec::new()),
     };
     Some(StoredRecord { table: Table::new(table), key, value: pb::Record::from(&record).encode_to_vec() })

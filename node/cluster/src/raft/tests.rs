@@ -925,7 +925,7 @@ async fn opens_shares_and_deletions_are_in_snapshots_and_on_disk() {
     let mut cluster = Cluster::new().await;
     let leader = cluster.leader().await;
     cluster.register(leader, 55).await;
-    let deleting = OpenDescription { delete_on_close: true, ..description(2) };
+    let deleting = OpenDescription { delete_on_close: true, oplock: statedb::Oplock::None, ..description(2) };
     let share = deleting.share.clone();
     let id = deleting.durable_file_id;
     let serve = Request::ServeShareAt { share, directories: [statedb::Directory::new("/srv")].into() };

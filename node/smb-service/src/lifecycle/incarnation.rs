@@ -1,6 +1,7 @@
 //! An incarnation is one registered run of `smbd`. This module handles the requests from its processes, and
 //! cleans up after a process has died.
 
+pub(crate) mod creates;
 mod storage;
 mod waits;
 
@@ -148,6 +149,9 @@ impl Incarnation {
                     return Ok(Reply::Refuse { tdb_error: TdbError::Exists });
                 }
             }
+            Request::Contending { .. } | Request::Creating(_) | Request::NotCreating { .. } => {
+                return self.reply_about_create(request, process).await;
+            }
             Request::NextDeletion => return Ok(self.deletions.next(process).await),
             Request::Deleted { file, result, status } => {
                 self.deletions.ended(file_of(file), result, status).await?
@@ -236,6 +240,17 @@ impl Incarnation {
             debug!(pid, "a process has exited after the end of its incarnation");
         }
         self.unconnected.ended(pid);
+    }
+
+    /// Closes the open that the process `pid` was reclaiming when it crashed. Each retry of the client would
+    /// crash another process, and the client would never get to its other handles.
+    pub(crate) async fn process_has_crashed(&self, pid: u32) {
+        if let Some(open) = self.capture.reclaimed_by(pid) {
+            error!(durable_file_id = %open, pid, "smbd has crashed while it reclaimed an open; see its log");
+            self.process_has_ended(pid).await;
+            // An error means that the incarnation has ended.
+            let _ = self.capture.close_refused(open, statedb::CloseReason::SambaRefused).await;
+        }
     }
 
     /// Kills all processes of this incarnation, whose service lease is no longer being extended. Waits until

@@ -528,6 +528,8 @@ impl Registrar {
         let policy = self.coordination.gate_policy();
         let gate =
             Arc::new(Gate::new(Arc::clone(&opens), reconciled, &self.context, mounts, tree_connects, policy));
+        let new_names = super::incarnation::creates::follow_new_names(Arc::clone(&opens));
+        tasks::spawn("new-names", opens.proposer.ended().clone().run_until_cancelled_owned(new_names));
         Incarnation {
             stuck_processes: Default::default(),
             instance: Instance(hello.instance),

@@ -37,8 +37,8 @@ use samba::records::{BrlockEntry, OpenGlobal, ServerId, SharedRecord, file_key};
 use samba::{CaptureResult, OpenImage};
 use shim_protocol::{Database, Intent, RecordKey, Reply};
 use statedb::{
-    CreateOptions, DurableFileId, FileChanging, OpenDescription, Outcome, Rejection, Request, ShareName,
-    Subject,
+    CreateAction, CreateOptions, DurableFileId, FileChanging, OpenDescription, Outcome, Rejection, Request,
+    ShareName, Subject,
 };
 use support::error_chain::chain;
 use support::tasks;
@@ -85,6 +85,7 @@ const GRANT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 struct Create<'a> {
     tree_id: u32,
     deletes_file: bool,
+    has_created: bool,
     file_state: shim_protocol::FileState,
     groups: Option<&'a [u8]>,
 }
@@ -105,6 +106,8 @@ pub(crate) struct Capture {
     /// storing. That is the last open that it disconnected, or `None` once its next request proves that the
     /// store is done. The key is the pid, and an entry is removed after its process has exited.
     last_disconnected: Mutex<BTreeMap<u32, Option<DurableFileId>>>,
+    /// The process of each reclaim that has been claimed, and neither granted nor refused. It may be dead.
+    reclaiming: Mutex<BTreeMap<DurableFileId, u32>>,
 }
 
 impl Capture {
@@ -126,6 +129,7 @@ impl Capture {
             has_all_hooks,
             dead_process_index: AtomicU64::new(0),
             last_disconnected: Mutex::default(),
+            reclaiming: Mutex::default(),
         }
     }
 
@@ -212,8 +216,21 @@ impl Capture {
             return Ok(Reply::Skip);
         }
         match (request, scope) {
-            (&StoreOpen { intent, ref value, tree_id, deletes_file, file_state, ref groups, .. }, _) => {
-                let create = Create { tree_id, deletes_file, file_state, groups: groups.as_deref() };
+            (
+                &StoreOpen {
+                    intent,
+                    ref value,
+                    tree_id,
+                    deletes_file,
+                    has_created,
+                    file_state,
+                    ref groups,
+                    ..
+                },
+                _,
+            ) => {
+                let create =
+                    Create { tree_id, deletes_file, has_created, file_state, groups: groups.as_deref() };
                 return self.open_stored(intent, value, create, connection).await;
             }
             (Delete { .. }, Scope::Open(open)) => self.open_deleted(open, connection).await?,
@@ -265,6 +282,9 @@ impl Capture {
         let id = record.open_persistent_id;
         let process = connection.pid();
         let claim = connection.claim.take();
+        if claim.is_some() {
+            self.reclaiming.lock().retain(|_, reclaiming| *reclaiming != process);
+        }
         // Samba protects persistent handles itself, in its persistent databases. Holdfast only lists them.
         if record.persistent {
             match (intent, self.gate.share_of(&TreeConnect { process, tree_id: create.tree_id })) {
@@ -273,7 +293,8 @@ impl Capture {
                 }
                 _ => self.persistent.note_store(id),
             }
-            return Ok(if intent == Intent::Claim { Reply::Claimed { known: None } } else { Reply::Proceed });
+            let claimed = Reply::Claimed { known: None, deletes_file: false, has_marked_file: false };
+            return Ok(if intent == Intent::Claim { claimed } else { Reply::Proceed });
         }
         let Some(cookie) = record.backend_cookie.as_ref().filter(|_| record.durable) else {
             // The open is not durable, so close it in the cluster. But if smbd is about to delete the file,
@@ -294,7 +315,10 @@ impl Capture {
         }
         let share = self.gate.share_of(&TreeConnect { process, tree_id: create.tree_id });
         let in_order = match intent {
-            Intent::Claim => self.opens.lock_file_to_claim(cookie.file, id).await,
+            Intent::Claim => {
+                self.close_opens_beside(id).await?;
+                self.opens.lock_file_to_claim(cookie.file, id).await
+            }
             _ => self.opens.lock_file(cookie.file).await,
         };
         let (standing, local) = self.standing(intent, &record, connection).await?;
@@ -417,8 +441,12 @@ impl Capture {
             CreateOptions(if create.deletes_file { CreateOptions::DELETE_ON_CLOSE } else { 0 });
         let client_address = Arc::clone(connection.client_address());
         let file_state = Some(file_state::from_smbd(create.file_state, is_relaxed));
-        let description =
+        let mut description =
             OpenDescription { create_options, client_address, file_state, ..image.describe(share) };
+        // Before Samba 4.23, the records do not have the CreateAction.
+        if create.has_created {
+            description.create_action = CreateAction::Created;
+        }
         let id = description.durable_file_id;
         let subject = Some(Subject::from(&description));
         let Err(refused) = self.granted(description, connection.pid()).await else {

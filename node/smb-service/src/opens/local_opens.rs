@@ -388,11 +388,9 @@ impl LocalOpens {
     /// the check, a hostile leader could substitute an older open with the same id. This node would then
     /// apply a client's change to that older open, and would itself mark the result as authentic.
     fn reloaded(&self, before: &OpenDescription) -> Option<Open> {
-        // Compare in both directions, because a version 1 reconnect (DHnC) drops the CreateGuid, and either
-        // copy may be the newer one.
         self.replica
             .verified_open(before.durable_file_id)
-            .filter(|open| before.is_same_open(&open.description) || open.description.is_same_open(before))
+            .filter(|open| before.is_same_open(&open.description))
     }
 
     /// Reloads an open from the replicated state after another node has changed it or taken it over.
@@ -502,6 +500,14 @@ impl LocalOpens {
         Some((self.index().get(id)?.clone(), in_order))
     }
 
+    /// Locks the file of `open`. Returns `None` if the open is in use, or closed.
+    pub(crate) async fn lock_if_disconnected(&self, open: &OpenDescription) -> Option<OwnedMutexGuard<()>> {
+        let (id, in_order) = (open.durable_file_id, self.lock_file(open.file).await);
+        let local = self.index().get(id).map(|local| local.process.is_none());
+        let replicated = || self.replica.read(|state| state.open(id).and_then(Open::deadline).is_some());
+        local.unwrap_or_else(replicated).then_some(in_order)
+    }
+
     /// Waits briefly for another change to begin, so that the caller's request can be sent together with it.
     pub(crate) async fn until_next_change(&self) {
         let _ = tokio::time::timeout(CLOSE_DELAY_MAX, self.change_begins.notified()).await;
@@ -573,6 +579,7 @@ pub(crate) fn described(image: &OpenImage, before: &OpenDescription) -> OpenDesc
     let now = image.describe(before.share.clone());
     OpenDescription {
         create_options: before.create_options,
+        create_action: before.create_action,
         client_address: Arc::clone(&before.client_address),
         // `delete_on_close` means that this particular open has marked the file for deletion. The image shows
         // only whether the file is marked, not by which open. So the image may clear the flag, but must never

@@ -212,9 +212,9 @@ impl SmbdConnection {
                 }
                 // Ignore a late `Abandon`: the request that it cancels is no longer being handled.
                 Request::Abandon { .. } => continue,
-                // `TimerKill` is only a notification, and needs no reply. Leave it out of `requests`, so that
+                // These are only notifications, and need no reply. Leave them out of `requests`, so that
                 // `is_first_request` still recognises the first real request.
-                report @ Request::TimerKill { .. } => return Ok(Some(report)),
+                report @ (Request::TimerKill { .. } | Request::Crash { .. }) => return Ok(Some(report)),
                 other => other,
             };
             self.request_id = request_id;

@@ -467,6 +467,7 @@ impl Smbd {
             value: value.clone(),
             tree_id: 1,
             deletes_file: false,
+            has_created: false,
             file_state,
             groups: None,
         };

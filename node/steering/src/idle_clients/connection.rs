@@ -46,7 +46,7 @@ pub(super) fn encode(connections: &BTreeSet<Connection>) -> Vec<ConnectedClients
         let client = bytes(client);
         match groups.last_mut().filter(|group| group.server == server) {
             Some(group) => group.clients.extend(client),
-            None => groups.push(ConnectedClients { server, clients: client, channel: None }),
+            None => groups.push(ConnectedClients { server, clients: client }),
         }
     }
     groups
@@ -124,8 +124,7 @@ mod tests {
         for (server, clients, field) in
             [(0, 0, "server"), (5, 0, "server"), (17, 17, "server"), (6, 7, "clients")]
         {
-            let group =
-                ConnectedClients { server: vec![1; server], clients: vec![1; clients], channel: None };
+            let group = ConnectedClients { server: vec![1; server], clients: vec![1; clients] };
             assert_eq!(decode(&[group]).expect_err("it is damaged").field, field, "{server} {clients}");
         }
     }

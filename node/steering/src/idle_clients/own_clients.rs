@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 use proto::pb::raft::v1::ConnectedClients;
 use support::tcp_table::TcpSocket;
 
-use super::channels::Channel;
-use super::connection::{self, Connection, LISTED_MAX};
+use super::connection::{self, Connection};
 use super::{Network, REMEMBERED_FOR};
 
 /// How long a closed connection is remembered, in case its server address leaves this machine soon
@@ -26,7 +25,6 @@ pub(super) struct OwnClients {
     /// because its client may not have received a FIN or RST.
     ended: BTreeMap<Connection, Instant>,
     listed: BTreeSet<Connection>,
-    channels: Vec<Channel>,
     list: Arc<Vec<ConnectedClients>>,
 }
 
@@ -43,13 +41,7 @@ impl OwnClients {
     }
 
     /// Updates the list from the local sockets. `is_own` selects the SMB server's listening sockets.
-    pub(super) fn update(
-        &mut self,
-        now: Instant,
-        network: &Network,
-        is_own: impl Fn(&TcpSocket) -> bool,
-        channels: Vec<Channel>,
-    ) {
+    pub(super) fn update(&mut self, now: Instant, network: &Network, is_own: impl Fn(&TcpSocket) -> bool) {
         let accepted = network.sockets.accepted_by(is_own).map(Connection::from);
         let established: BTreeSet<_> = accepted.filter(Connection::can_move).collect();
         let is_here = |connection: &Connection| network.addresses.contains(&connection.server.ip());
@@ -61,13 +53,9 @@ impl OwnClients {
 
         let stranded = self.ended.keys().filter(|connection| !is_here(connection));
         let listed: BTreeSet<_> = self.established.iter().chain(stranded).copied().collect();
-        if listed != self.listed || channels != self.channels {
-            let mut list = connection::encode(&listed);
-            let room = LISTED_MAX.saturating_sub(listed.len());
-            list.extend(channels.iter().take(room).map(Channel::encode));
-            self.list = Arc::new(list);
+        if listed != self.listed {
+            self.list = Arc::new(connection::encode(&listed));
             self.listed = listed;
-            self.channels = channels;
         }
     }
 }
@@ -82,15 +70,15 @@ mod tests {
         let mut own = OwnClients::default();
         let now = Instant::now();
         let clients = [client_of("192.0.2.10:445", 1), client_of("192.0.2.1:445", 2)];
-        own.update(now, &machine_with(&["192.0.2.1", "192.0.2.10"], &clients), |_| true, Vec::new());
+        own.update(now, &machine_with(&["192.0.2.1", "192.0.2.10"], &clients), |_| true);
         let both = Arc::clone(own.list());
         assert_eq!(connection::decode(&both), Ok(vec![clients[1], clients[0]]));
 
-        own.update(now, &machine_with(&["192.0.2.1"], &clients), |_| true, Vec::new());
+        own.update(now, &machine_with(&["192.0.2.1"], &clients), |_| true);
         assert!(Arc::ptr_eq(own.list(), &both), "nothing has ended yet");
-        own.update(now, &machine_with(&["192.0.2.1"], &[]), |_| true, Vec::new());
+        own.update(now, &machine_with(&["192.0.2.1"], &[]), |_| true);
         assert_eq!(connection::decode(own.list()), Ok(vec![clients[0]]));
-        own.update(now + REMEMBERED_FOR, &machine_with(&["192.0.2.1"], &[]), |_| true, Vec::new());
+        own.update(now + REMEMBERED_FOR, &machine_with(&["192.0.2.1"], &[]), |_| true);
         assert!(own.list().is_empty(), "its handles have expired");
     }
 
@@ -100,12 +88,12 @@ mod tests {
         for (leaves_after, is_listed) in [(Duration::from_secs(2), true), (RELEASE_TIMEOUT, false)] {
             let mut own = OwnClients::default();
             let now = Instant::now();
-            own.update(now, &machine_with(&["192.0.2.10"], &clients), |_| true, Vec::new());
+            own.update(now, &machine_with(&["192.0.2.10"], &clients), |_| true);
             for polled_at in [now, now + leaves_after] {
-                own.update(polled_at, &machine_with(&["192.0.2.10"], &[]), |_| true, Vec::new());
+                own.update(polled_at, &machine_with(&["192.0.2.10"], &[]), |_| true);
                 assert!(own.list().is_empty(), "it looks like an ordinary end");
             }
-            own.update(now + leaves_after, &machine_with(&[], &[]), |_| true, Vec::new());
+            own.update(now + leaves_after, &machine_with(&[], &[]), |_| true);
             assert_eq!(!own.list().is_empty(), is_listed, "after {leaves_after:?}");
         }
     }
@@ -116,9 +104,9 @@ mod tests {
         let clients =
             [client_of("192.0.2.1:445", 1), client_of("127.0.0.1:445", 2), client_of("[fe80::1]:445", 3)];
         let network = machine_with(&["192.0.2.1", "127.0.0.1", "fe80::1"], &clients);
-        own.update(Instant::now(), &network, |_| false, Vec::new());
+        own.update(Instant::now(), &network, |_| false);
         assert!(own.list().is_empty());
-        own.update(Instant::now(), &network, |_| true, Vec::new());
+        own.update(Instant::now(), &network, |_| true);
         assert_eq!(connection::decode(own.list()), Ok(vec![clients[0]]));
     }
 }

@@ -5,8 +5,6 @@
 //! connection, and responds with a RST. The client's ACK goes to whichever machine now has the server's
 //! address, so only that machine can reset the connection. A connection that is still alive is therefore
 //! unharmed. CTDB uses the same technique.
-//!
-//! The client's other [channels](super::channels) get a RST.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,7 +14,6 @@ use etherparse::PacketBuilder;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tracing::debug;
 
-use super::channels::Channel;
 use super::connection::Connection;
 
 /// The number of packets that are sent through one raw socket before a new socket is opened. A packet stays
@@ -27,20 +24,15 @@ const PACKETS_OF_SOCKET: usize = 128;
 /// The usual IP TTL (hop limit).
 const HOPS: u8 = 64;
 
-/// Sends a tickle ACK for each connection, and a RST for each channel. Packets may be lost, so the caller
-/// retries.
+/// Sends a tickle ACK for each connection. Packets may be lost, so the caller retries.
 ///
 /// # Errors
 ///
 /// If this process cannot open raw sockets. This is checked even if there is nothing to send.
-pub(super) fn send(connections: &BTreeSet<Connection>, channels: &[Channel]) -> io::Result<()> {
+pub(super) fn send(connections: &BTreeSet<Connection>) -> io::Result<()> {
     let mut sockets = Sockets::open()?;
-    // Send the RSTs before the tickle ACKs. If a tickle ACK ended one channel first, the client would retry
-    // its requests on another dead channel instead of reconnecting.
-    let resets = channels.iter().map(|channel| (&channel.connection, Some(channel.next_sequence)));
-    let tickles = connections.iter().map(|connection| (connection, None));
-    for (number, (connection, reset_at)) in (1..).zip(resets.chain(tickles)) {
-        if let Err(error) = sockets.send(connection, reset_at) {
+    for (number, connection) in (1..).zip(connections) {
+        if let Err(error) = sockets.send(connection) {
             debug!(client = %connection.client, %error, "failed to send tickle ACK");
         }
         if number % PACKETS_OF_SOCKET == 0 {
@@ -67,8 +59,7 @@ impl Sockets {
         Ok(Self { ipv4: raw(Domain::IPV4)?, ipv6: raw(Domain::IPV6).ok() })
     }
 
-    /// Sends a RST with the sequence number `reset_at`, or a tickle ACK if `reset_at` is `None`.
-    fn send(&self, connection: &Connection, reset_at: Option<u32>) -> io::Result<()> {
+    fn send(&self, connection: &Connection) -> io::Result<()> {
         let Connection { server, client } = connection;
         let (socket, packet) = match (server.ip(), client.ip()) {
             (IpAddr::V4(from), IpAddr::V4(to)) => {
@@ -80,12 +71,9 @@ impl Sockets {
             _ => (None, PacketBuilder::ipv4([0; 4], [0; 4], HOPS)),
         };
         let socket = socket.ok_or(io::ErrorKind::Unsupported)?;
-        let packet = match reset_at {
-            Some(sequence) => packet.tcp(server.port(), client.port(), sequence, 0).rst(),
-            // Choose a new random sequence number for each retry, because the client does not respond if the
-            // number happens to be inside its receive window.
-            None => packet.tcp(server.port(), client.port(), rand::random(), 0).ack(0),
-        };
+        // Choose a new random sequence number for each retry, because the client does not respond if the
+        // number happens to be inside its receive window.
+        let packet = packet.tcp(server.port(), client.port(), rand::random(), 0).ack(0);
         let mut bytes = Vec::with_capacity(packet.size(0));
         packet.write(&mut bytes, &[]).map_err(io::Error::other)?;
         // The destination port must be 0 here: a raw socket would read it as a protocol number.
@@ -122,7 +110,7 @@ mod tests {
             client.set_read_timeout(Some(Duration::from_millis(100))).expect("a valid time");
             let error = client.read(&mut [0]).expect_err("nothing was sent");
             assert_eq!(error.kind(), io::ErrorKind::WouldBlock, "{address}");
-            send(&[connection].into(), &[]).expect("root may do this");
+            send(&[connection].into()).expect("root may do this");
             client.set_read_timeout(Some(Duration::from_secs(30))).expect("a valid time");
             let error = client.read(&mut [0]).expect_err("the server is gone");
             assert_eq!(error.kind(), io::ErrorKind::ConnectionReset, "{address}");

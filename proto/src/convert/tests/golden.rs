@@ -179,6 +179,16 @@ pub(super) fn requests() -> Named<Request> {
         ("note-late-reclaim", Request::NoteLateReclaim(OPEN)),
         ("update-lock-sequences", Request::Update(sequenced.into())),
         ("keep-file", Request::KeepFile(FILE)),
+        (
+            "begin-create",
+            Request::BeginCreate(statedb::BeginCreate {
+                name: statedb::NameHash(77),
+                create_guid: description().create_guid,
+                directory: 78,
+                file_exists: true,
+            }),
+        ),
+        ("end-create", Request::EndCreate(statedb::NameHash(77))),
         ("grant-app-instance", grant(description())),
         ("file-deleted", Request::FileDeleted(FILE)),
         ("serve-share-at", Request::ServeShareAt { share: share(), directories }),
@@ -399,6 +409,17 @@ pub(super) fn records() -> Named<Record> {
     let with_machine = statedb::FenceTarget { machine: target_change_with_tags().machine, ..fence_target() };
     vec![
         ("meta", meta(0)),
+        (
+            "creation",
+            Record::Creation(
+                statedb::NameHash(77),
+                statedb::Creation {
+                    create_guid: description().create_guid,
+                    directory: 78,
+                    until: Timestamp(70_000),
+                },
+            ),
+        ),
         (
             "open-tag",
             open(OpenDescription { tag: vec![19; 32], ..description() }, Arbiter::SmbServer, connected),

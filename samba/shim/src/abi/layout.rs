@@ -16,7 +16,7 @@ use std::ptr::null_mut;
 use shim_protocol::Release;
 
 use super::smbd::{ConnStart, Flag, Fsp, FspStart, NameStart, Stat, StatEnd, synthetic_smb_fname};
-use super::tevent::{_talloc_free, Frame, talloc_get_name};
+use super::tevent::{_talloc_free, Frame, talloc_get_name, talloc_get_size};
 use super::vfs::HandleStruct;
 use super::{Opaque, real};
 
@@ -34,7 +34,6 @@ real! {
     fn fsp_set_base_fsp(stream: Opaque, base: Opaque) -> ();
     fn fsp_set_smb_fname(fsp: Opaque, name: Opaque) -> ();
     fn init_stat_ex_from_stat(to: Opaque, from: &libc::stat, fakes_times: bool) -> ();
-    fn talloc_get_size(memory: Opaque) -> usize;
     fn talloc_report_depth_cb(
         parent: Opaque, depth: c_int, depth_max: c_int, visit: Visitor, found: &mut Vec<Opaque>
     ) -> ();

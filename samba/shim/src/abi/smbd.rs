@@ -151,6 +151,25 @@ impl<'a> Name<'a> {
         unsafe { self.stat_at().add(Stat::len() + size_of::<u64>()).cast::<Option<Fsp>>().read() }
     }
 
+    /// Makes this the name of a missing file, after the file has been unlinked.
+    ///
+    /// # Safety
+    ///
+    /// The [handle](Self::handle) is not used again.
+    pub(crate) unsafe fn forget_file(self) {
+        // SAFETY: Samba releases the handle in the same way when it frees the name. The member `fsp` follows
+        // the metadata and `twrp`.
+        unsafe {
+            if let Some(fsp) = self.handle() {
+                fd_close(fsp);
+                file_free(ptr::null_mut(), fsp);
+            }
+            let stat = self.stat_at().cast_mut();
+            stat.write_bytes(0, Stat::len());
+            stat.add(Stat::len() + size_of::<u64>()).cast::<Option<Fsp>>().write(None);
+        }
+    }
+
     /// The address of the `struct stat_ex` inside the name.
     pub(crate) fn stat_at(self) -> *const u8 {
         // SAFETY: the name exists.
@@ -192,9 +211,10 @@ struct TconStart {
     global: *const TconGlobalStart,
 }
 
-/// The first members of `struct ndr_push` in Samba 4.25.
+/// The first members of `struct ndr_push`.
 #[repr(C)]
 pub(crate) struct NdrPush {
+    /// Older versions have 32 bits and padding.
     flags: u64,
     pub(crate) data: *mut u8,
     allocated: u32,
@@ -249,6 +269,16 @@ impl<'a> Conn<'a> {
         self.get(|conn| conn.tree_id)
     }
 
+    /// The ClientGuid of the client.
+    ///
+    /// # Safety
+    ///
+    /// This is a client's tree connect.
+    pub(crate) unsafe fn client_guid(self) -> [u8; 16] {
+        // SAFETY: the caller upholds this function's safety contract, so the connection has a client.
+        unsafe { fsp_client_guid(self.working_directory()).read() }
+    }
+
     /// Whether the tree connect uses SMB1. With SMB2, the id on the wire equals the global id, so different
     /// ids mean SMB1.
     pub(crate) fn is_smb1(self) -> bool {
@@ -280,6 +310,12 @@ impl<'a> Conn<'a> {
     pub(crate) fn follows_wide_links(self) -> bool {
         // SAFETY: the function accepts any share number.
         unsafe { lp_widelinks(self.share_number()) }
+    }
+
+    /// Whether a new file gets the owner of its directory.
+    pub(crate) fn inherits_owner(self) -> bool {
+        // SAFETY: the function accepts any share number.
+        unsafe { lp_inherit_owner(self.share_number()) != 0 }
     }
 
     pub(crate) fn is_read_only(self) -> bool {
@@ -483,7 +519,7 @@ impl<'a> Fsp<'a> {
         // SAFETY: the open exists as long as its handle, and Samba allocates its `global` with talloc.
         unsafe {
             let global = NonNull::new(self.open())?.cast::<Opaque>().add(global_at).read();
-            let len = super::layout::talloc_get_size(global);
+            let len = super::tevent::talloc_get_size(global);
             Some(global.byte_add(len.checked_sub(64)?).cast::<[u8; 64]>().read())
         }
     }
@@ -595,10 +631,11 @@ impl<'a> Fsp<'a> {
         self.get(|fsp| fsp.flags[byte] & bit != 0)
     }
 
-    pub(crate) fn set(self, flag: Flag) {
+    pub(crate) fn set(self, flag: Flag, is_set: bool) {
         let (byte, bit) = flag.place();
-        // SAFETY: the file is open.
-        unsafe { (*self.0.as_ptr()).flags[byte] |= bit };
+        // SAFETY: the file is open, and no Samba code runs while the reference exists.
+        let flags = unsafe { &mut (*self.0.as_ptr()).flags[byte] };
+        *flags = if is_set { *flags | bit } else { *flags & !bit };
     }
 
     /// The file's path, relative to the share's root.
@@ -679,6 +716,7 @@ real! {
     fn lp_kernel_share_modes(share: c_int) -> bool;
     fn lp_kernel_oplocks(share: c_int) -> bool;
     fn lp_widelinks(share: c_int) -> bool;
+    fn lp_inherit_owner(share: c_int) -> c_int;
     fn lp_parm_const_string(
         share: c_int, module: *const c_char, name: *const c_char, default: *const c_char
     ) -> *const c_char;
@@ -700,6 +738,9 @@ real! {
     fn fsp_set_fd(fsp: Fsp, fd: c_int) -> ();
     fn create_internal_fsp(conn: Conn, name: Name, fsp: &mut Option<Fsp>) -> Status;
     fn fsp_lease_type(fsp: Fsp) -> u32;
+    fn fsp_client_guid(fsp: Fsp) -> *const [u8; 16];
+    fn smbd_check_access_rights_fsp(directory: Fsp, fsp: Fsp, uses_privileges: bool, access: u32) -> Status;
+    fn ndr_push_fsctl_net_iface_info(ndr: *mut NdrPush, flags: c_int, first: Opaque) -> c_int;
     fn smb_vfs_fsync_sync(fsp: Fsp) -> c_int;
     fn fd_close(fsp: Fsp) -> Status;
     fn file_free(request: Opaque, fsp: Fsp) -> ();

@@ -52,6 +52,7 @@ real! {
     fn global_event_context() -> Option<Events>;
     fn talloc_named_const(parent: Opaque, len: usize, name: *const c_char) -> Opaque;
     fn talloc_get_name(memory: Opaque) -> *const c_char;
+    fn talloc_get_size(memory: Opaque) -> usize;
     fn _talloc_set_destructor(memory: Opaque, destructor: extern "C" fn(Opaque) -> c_int) -> ();
     fn _talloc_stackframe(location: *const c_char) -> Opaque;
     fn _talloc_free(memory: Opaque, location: *const c_char) -> c_int;

@@ -71,31 +71,22 @@ pub(crate) fn begin() -> Vec<u8> {
     // from this machine. Without it, a client that expects a response would wait until its own timeout.
     // Setting the option requires root.
     set_option(fd, libc::SOL_IP, libc::IP_TRANSPARENT, 1);
-    show_sequence(fd);
     match peer.address {
         IpAddr::V4(address) => address.octets().into(),
         IpAddr::V6(address) => address.octets().into(),
     }
 }
 
-/// Lets the sidecar read the TCP sequence number of the client's connection (TCP_QUEUE_SEQ). If this node
-/// dies, another node needs that number to reset the connection. The kernel exposes the number only after the
-/// socket's send queue has been selected, which is possible only in TCP repair mode. That mode would discard
-/// data, so the socket enters it only here, before anything has been sent. Requires root.
-fn show_sequence(fd: c_int) {
-    const TCP_SEND_QUEUE: c_int = 2;
-    const TCP_REPAIR_ON: c_int = 1;
-    /// Leaves repair mode without a window probe.
-    const TCP_REPAIR_OFF_NO_WP: c_int = -1;
-
-    if set_option(fd, libc::SOL_TCP, libc::TCP_REPAIR, TCP_REPAIR_ON) {
-        set_option(fd, libc::SOL_TCP, libc::TCP_REPAIR_QUEUE, TCP_SEND_QUEUE);
-        let _ = set_option(fd, libc::SOL_TCP, libc::TCP_REPAIR, TCP_REPAIR_OFF_NO_WP)
-            || set_option(fd, libc::SOL_TCP, libc::TCP_REPAIR, 0);
-        // Set SO_REUSEADDR again, because leaving TCP repair mode has cleared it. Without this option, a
-        // closing socket would prevent the next `smbd` from binding the port.
-        set_option(fd, libc::SOL_SOCKET, libc::SO_REUSEADDR, 1);
-    }
+/// The address of this server to which the client is connected. Returns `None` if its connections use
+/// several.
+pub(crate) fn server_address() -> Option<IpAddr> {
+    let port = PORT.load(Ordering::Relaxed);
+    // A further channel may have any descriptor, because it can arrive after thousands of files were opened.
+    let descriptors = std::fs::read_dir("/proc/self/fd").ok()?.flatten();
+    let descriptors = descriptors.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    let ends = descriptors.filter(|fd| !accepts(*fd)).filter_map(|fd| end_of(fd, libc::getsockname));
+    let mut addresses = ends.filter(|end| end.port == port).map(|end| end.address.to_canonical());
+    addresses.next().filter(|first| addresses.all(|other| other == *first))
 }
 
 /// Resets the connection of a client that has no open files. The process then exits, as after any lost

@@ -163,6 +163,7 @@ fn repeats_synced_time(fsp: Fsp, times: &FileTimes) -> bool {
 /// here because the new name does not go through a CREATE. Sets `errno` on a refusal.
 fn may_create(directory: Fsp, name: Name) -> bool {
     let entered = tree_connect::enter_for(directory.conn(), &[directory.name().path(), name.path()], true);
+    super::replay::before_new_name(directory.conn(), &[directory.name().path(), name.path()]);
     entered.inspect_err(|_| set_errno(libc::EACCES)).is_ok()
 }
 

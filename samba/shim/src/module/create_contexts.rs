@@ -64,7 +64,9 @@ unsafe extern "C" fn smb2_create_blob_parse(
             if !has_module && !self_fence::is_passive() {
                 DURABLE_REQUESTS.into_iter().for_each(|tag| remove(&mut *blobs, tag));
             }
-            super::create_file::begin_create(smbd::Conn::of_request().filter(|_| has_module));
+            let conn = smbd::Conn::of_request().filter(|_| has_module);
+            super::create_file::begin_create(conn);
+            super::replay::begin_create(conn.zip(create_guid(&*blobs)));
         }
     }
     status
@@ -87,6 +89,21 @@ unsafe fn prepare_reclaim(contexts: &mut CreateContexts) -> Option<u32> {
         remove(contexts, QUERY_ON_DISK_ID);
         Some(open)
     }
+}
+
+/// The CreateGuid of a request for a durable v2 handle (MS-SMB2 2.2.13.2.11). Returns `None` if the request
+/// is for a persistent handle, whose replay Samba recognises by itself.
+///
+/// # Safety
+///
+/// Samba has decoded `contexts`.
+unsafe fn create_guid(contexts: &CreateContexts) -> Option<[u8; 16]> {
+    const FLAGS_AT: usize = 4;
+    const PERSISTENT: u8 = 0x2;
+    // SAFETY: the caller upholds this function's safety contract.
+    let request = unsafe { (*contexts.first.add(position(contexts, c"DH2Q")?)).data.as_slice() };
+    let is_persistent = request.get(FLAGS_AT)? & PERSISTENT != 0 && version::known()?.layout.has_version_1;
+    request.last_chunk().copied().filter(|guid| *guid != [0; 16] && !is_persistent)
 }
 
 /// Removes the first create context with this tag, if there is one.

@@ -1,7 +1,7 @@
 //! Follows an open from its CREATE to its close, and protects the open when it becomes durable.
 //!
 //! ```text
-//!   create_file       the last moment for a refusal: the gate, and pending deletions
+//!   create_file       the last moment for a refusal: the gate, replays and pending deletions
 //!     openat          Samba has checked the access; next it breaks leases, purges orphans and truncates
 //!   durable_cookie    the open becomes durable, and in a `relaxed` share perhaps dirty
 //!   tdb_store         Samba stores the open as durable, and the cluster commits it while its file is synced
@@ -17,16 +17,17 @@ use shim_protocol::{FileState, Intent};
 
 use super::own_opens::own_opens;
 use super::unsynced::{self, Part};
+use super::wanted::{OPEN, Wanted};
 use super::{
-    closed_files, deletion, durability, files, groups, locks, reclaim, stale_leases, stamp, sticky_time,
-    storage_clock, tree_connect,
+    closed_files, deletion, durability, files, groups, locks, reclaim, replay, stale_leases, stamp,
+    sticky_time, storage_clock, tree_connect,
 };
 use crate::abi::cookie::DurableFlag;
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Name};
 use crate::abi::status::{SUCCESS, Status, UNEXPECTED_IO_ERROR};
 use crate::abi::vfs::{self, Handle, OpenHow, Word};
 use crate::abi::{Opaque, set_errno};
-use crate::connection;
+use crate::{connection, self_fence};
 
 /// FILE_CREATED, a CreateAction (MS-SMB2 2.2.14).
 const CREATED: c_int = 2;
@@ -38,6 +39,12 @@ const PERSISTENT_OPEN: u32 = 0x4;
 /// GENERIC_ALL (MS-SMB2 2.2.13.1.2).
 const MAY_DELETE: u32 = 0x0001_0000 | 0x0200_0000 | 0x1000_0000;
 
+/// SMB2_LEASE_READ_CACHING and SMB2_LEASE_HANDLE_CACHING (MS-SMB2 2.2.13.2.8).
+const RH: u32 = 0x1 | 0x2;
+
+/// FILE_DIRECTORY_FILE, one of the CreateOptions.
+const DIRECTORY: u32 = 0x1;
+
 /// What the cluster needs to know about a new durable open, beyond Samba's records.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct NewOpen {
@@ -45,6 +52,8 @@ pub(crate) struct NewOpen {
     pub(crate) tree_id: u32,
     /// Whether the open was made with FILE_DELETE_ON_CLOSE.
     pub(crate) deletes_file: bool,
+    /// Whether the CREATE has made the file.
+    pub(crate) has_created: bool,
     pub(crate) file_state: FileState,
     /// The open's file. It is `None` for a reclaim.
     pub(crate) file: Option<FileId>,
@@ -126,9 +135,9 @@ pub(crate) fn withhold_durability(open: u32) -> bool {
     is_withheld
 }
 
-/// Whether a CREATE has made its open durable, and has not ended yet.
+/// Whether [`end_create`] has anything to do.
 pub(crate) fn is_in_progress() -> bool {
-    PENDING.get().is_some()
+    PENDING.get().is_some() || replay::is_announced()
 }
 
 /// If Samba may respond to the current CREATE before its open is replicated, returns the key of the opened
@@ -143,9 +152,9 @@ pub(crate) fn sync_new_open_during<R>(commit: impl FnOnce() -> R) -> (R, Result<
     durability::sync_during(new_open().file.filter(|file| durability::needs_first_sync(*file)), commit)
 }
 
-/// Notes the end of a CREATE that has either failed or made its open durable.
+/// Notes the end of a CREATE.
 pub(super) fn end_create() {
-    PENDING.set(None);
+    replay::end_announcement(PENDING.take().is_some());
 }
 
 pub(super) unsafe extern "C" fn create_file(
@@ -173,12 +182,18 @@ pub(super) unsafe extern "C" fn create_file(
     // holds a share-mode lock, so the handling of stale leases below is limited to requested opens.
     let is_requested = !request.is_null() && reclaim::rule_out_replay();
     let of_client = handle.conn().filter(|conn| tree_connect::serves_files(*conn));
-    if let Some(conn) = of_client
-        && let Err(status) = tree_connect::enter_for(conn, &[name.path()], access & MAY_DELETE != 0)
-            .and_then(|()| deletion::check_open(conn, name, false))
-    {
-        return status;
+    let mut is_made_earlier = false;
+    if let Some(conn) = of_client {
+        // SAFETY: `lease` is null or a `struct smb2_lease`, and `conn` is the tree connect of a client.
+        let (lease, asks) = unsafe { (lease_key(conn, lease), asks_for_handle_caching(oplock, lease)) };
+        let may_be_durable = asks && options & DIRECTORY == 0;
+        let wanted = Wanted { conn, directory, name, access, disposition, lease, may_be_durable };
+        match before_open(handle, &wanted, is_requested) {
+            Ok(is_made) => is_made_earlier = is_made,
+            Err(status) => return status,
+        }
     }
+    let disposition = if is_made_earlier { OPEN } else { disposition };
     // Save the previous value, because Samba calls this function recursively for the streams of a file.
     let outer = IS_OPENING.replace(of_client.is_some());
     let began_ns = shim_protocol::time_of_day_ns();
@@ -214,9 +229,15 @@ pub(super) unsafe extern "C" fn create_file(
     IS_OPENING.set(outer);
     // SAFETY: Samba sets `result` if the call succeeds.
     let opened = (status == SUCCESS && of_client.is_some()).then(|| unsafe { result.read() }).flatten();
-    // SAFETY: Samba sets `action` if the call succeeds, unless the pointer is null.
-    let action = (opened.is_some() && !action.is_null()).then(|| unsafe { action.read() });
-    let creator = opened.filter(|_| action == Some(CREATED));
+    // SAFETY: `action` is null, or points to a variable of the caller.
+    let mut action = unsafe { action.as_mut() }.filter(|_| opened.is_some());
+    if let Some(action) = action.as_mut().filter(|_| is_made_earlier) {
+        **action = CREATED;
+    }
+    let creator = opened.filter(|_| action.is_some_and(|action| *action == CREATED));
+    if is_requested && creator.is_none() {
+        replay::end_announcement(false);
+    }
     if let Some(fsp) = creator {
         closed_files::note_change(fsp);
         [Part::Inode, Part::Entry].into_iter().for_each(|part| unsynced::note(fsp.file_id(), part));
@@ -242,24 +263,55 @@ pub(super) unsafe extern "C" fn create_file(
     status
 }
 
+/// Prepares a CREATE in a client's tree connect. Returns true if an earlier attempt of it has made the file.
+fn before_open(handle: Handle, wanted: &Wanted, is_requested: bool) -> Result<bool, Status> {
+    let Wanted { conn, name, access, .. } = *wanted;
+    tree_connect::enter_for(conn, &[name.path()], access & MAY_DELETE != 0)?;
+    // A replay comes first, because the open of its first attempt must not count as a conflict.
+    let is_made_earlier = is_requested && replay::before_open(handle, wanted);
+    if is_requested && wanted.file().is_some() && deletion::end_conflicting_opens(wanted)? {
+        return Ok(replay::before_open(handle, wanted));
+    }
+    deletion::check_open(conn, name, false).map(|()| is_made_earlier)
+}
+
+/// The key in `leases.tdb` of the lease that a client asks for.
+///
+/// # Safety
+///
+/// `conn` is the tree connect of a client, and `lease` is null or a `struct smb2_lease`.
+unsafe fn lease_key(conn: Conn, lease: Word) -> Option<[u8; 32]> {
+    // SAFETY: the caller upholds this function's safety contract. The structure begins with the lease key.
+    let (key, client_guid) = unsafe { (*(lease as *const [u8; 16]).as_ref()?, conn.client_guid()) };
+    [client_guid, key].as_flattened().try_into().ok()
+}
+
+/// Whether the client asks for read and handle caching, without which a handle cannot be durable.
+///
+/// # Safety
+///
+/// `lease` is null or a `struct smb2_lease`.
+unsafe fn asks_for_handle_caching(oplock: u32, lease: Word) -> bool {
+    /// Samba's BATCH_OPLOCK.
+    const BATCH: u32 = 2;
+    // SAFETY: in `struct smb2_lease`, the state follows the 16-byte key.
+    oplock & BATCH != 0 || (lease != 0 && unsafe { (lease as *const u32).add(4).read() } & RH == RH)
+}
+
 /// Whether the client asked for a durable handle with read and handle caching, but was not granted that
-/// caching. Without it, the handle cannot be durable.
+/// caching.
 ///
 /// # Safety
 ///
 /// `lease` is null or a `struct smb2_lease`, and `contexts` is null or a `struct smb2_create_blobs`.
 unsafe fn is_denied_handle_caching(fsp: Fsp, oplock: u32, lease: Word, contexts: Word) -> bool {
-    /// Samba's BATCH_OPLOCK.
-    const BATCH: u32 = 2;
-    /// SMB2_LEASE_READ_CACHING and SMB2_LEASE_HANDLE_CACHING (MS-SMB2 2.2.13.2.8).
-    const NEEDED: u32 = 0x1 | 0x2;
-    // SAFETY: in `struct smb2_lease`, the state follows the 16-byte key.
+    // SAFETY: the caller upholds this function's safety contract.
     unsafe {
         let has =
             |tag: &CStr| contexts != 0 && !smbd::smb2_create_blob_find(contexts, tag.as_ptr()).is_null();
-        let asks =
-            oplock & BATCH != 0 || (lease != 0 && (lease as *const u32).add(4).read() & NEEDED == NEEDED);
-        asks && (has(c"DH2Q") || has(c"DHnQ")) && smbd::fsp_lease_type(fsp) & NEEDED != NEEDED
+        asks_for_handle_caching(oplock, lease)
+            && (has(c"DH2Q") || has(c"DHnQ"))
+            && smbd::fsp_lease_type(fsp) & RH != RH
     }
 }
 
@@ -339,7 +391,8 @@ pub(super) unsafe extern "C" fn durable_cookie(
     }
     // SAFETY: `fsp` is stored only in `PENDING`, which `end_create` clears when the CREATE ends.
     let fsp = unsafe { fsp.kept() };
-    NEW_OPEN.set(Some(NewOpen { tree_id, deletes_file, file_state, file: Some(fsp.file_id()) }));
+    let has_created = CREATOR.get() == Some(fsp);
+    NEW_OPEN.set(Some(NewOpen { tree_id, deletes_file, has_created, file_state, file: Some(fsp.file_id()) }));
     PENDING.set(Some(PendingOpen { id, fsp, durable: DurableFlag::before(cookie as _) }));
     own_opens(|own| own.expect(id, Intent::New));
     SUCCESS
@@ -370,14 +423,32 @@ pub(super) unsafe extern "C" fn durable_disconnect(
         sticky_time::restore(fsp, time_ns, false);
     }
     // SAFETY: the caller's arguments are passed through.
-    let status = unsafe {
+    let disconnect = || unsafe {
         vfs::smb_vfs_call_durable_disconnect(handle.next(), fsp, cookie, cookie_len, parent, new_cookie)
+    };
+    let status = match protected_id(fsp) {
+        // Samba would close an open with delete-on-close. The cluster deletes the file if the open is not
+        // reclaimed.
+        Some(id) => {
+            let flags = [Flag::InitialDeleteOnClose, Flag::DeleteOnClose].map(|flag| (flag, fsp.has(flag)));
+            flags.into_iter().for_each(|(flag, _)| fsp.set(flag, false));
+            let status = super::lock_view::with_own_locks(id, true, disconnect);
+            flags.into_iter().for_each(|(flag, was_set)| fsp.set(flag, was_set));
+            status
+        }
+        None => disconnect(),
     };
     // Clear `is_disconnecting` again. If Samba has decided not to keep the open for a reclaim, it closes the
     // file next, and we must treat that as an ordinary close.
     set_disconnecting(false);
     own_opens(|own| own.disconnects = status == SUCCESS);
     status
+}
+
+/// The id of a handle that the cluster protects. Returns `None` for a persistent handle.
+fn protected_id(fsp: Fsp) -> Option<u32> {
+    let id = files::with(fsp.file_id(), |known| Some(known.opens.iter().find(|open| open.fsp == fsp)?.id))??;
+    self_fence::page()?.may_track_id(id).then_some(id)
 }
 
 pub(super) unsafe extern "C" fn close(handle: Handle, fsp: Fsp) -> c_int {

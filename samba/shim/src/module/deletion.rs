@@ -1,4 +1,4 @@
-//! Deletes the files that a dead process should have deleted, as that process would have done.
+//! Deletes a file whose delete-on-close open has ended without its client, as a CLOSE would have done.
 //!
 //! When the sidecar asks for it, the main process of `smbd` forks a *deleter*. This process has no client.
 //! For each file it connects to the share as the user of the open, opens the file with FILE_DELETE_ON_CLOSE
@@ -17,15 +17,16 @@ use std::ptr;
 use std::time::Duration;
 
 use shim_protocol::paths::{ConfiguredPath, OUTSIDE_SHARE, RelativePath, ShareRoot};
-use shim_protocol::{ANY_FILE, Deleted, Deletion, Refusal, Reply, Request};
+use shim_protocol::{ANY_FILE, Deleted, Deletion, Refusal, Reply, Request, TdbError};
 
 use super::impersonation::{as_user, connect, session_of, share_named};
 use super::stamp::Found;
+use super::wanted::Wanted;
 use super::{sync, tree_connect};
 use crate::abi::smbd::{self, Close, Conn, FileId, Fsp, Name};
 use crate::abi::status::{self, Status, checked};
 use crate::abi::tevent::{Events, Frame};
-use crate::abi::vfs;
+use crate::abi::vfs::{self, Handle};
 use crate::self_fence::instance;
 use crate::{connection, self_fence};
 
@@ -65,6 +66,37 @@ pub(super) fn before_open(conn: Conn) {
     {
         connection::ask(&Request::Opening { file: ANY_FILE, path: share, may_write: false });
     }
+}
+
+/// Lets the sidecar end the disconnected delete-on-close opens that conflict with a CREATE, and waits until
+/// the file is deleted. Samba would purge these opens too, but would then open the file. Returns whether the
+/// file is gone. Fails if such an open stays, and has marked the file for deletion.
+pub(super) fn end_conflicting_opens(wanted: &Wanted) -> Result<bool, Status> {
+    let Wanted { conn, name, .. } = *wanted;
+    let may_be_deleted =
+        |file: &FileId| self_fence::page().is_some_and(|page| page.may_delete_file(&file.key()));
+    let file = wanted.file().filter(|file| name.stream().is_none() && may_be_deleted(file));
+    let (Some(file), Some(directory), Some(fsp)) = (file, wanted.directory, name.handle()) else {
+        return Ok(false);
+    };
+    let access = wanted.specific_access();
+    // SAFETY: both handles exist.
+    if unsafe { smbd::smbd_check_access_rights_fsp(directory, fsp, false, access) } != status::SUCCESS {
+        return Ok(false);
+    }
+    let request = Request::Contending { file: file.key(), access };
+    let is_gone = match connection::ask(&request) {
+        Some(Reply::Refuse { tdb_error: TdbError::Exists }) => return Err(status::DELETE_PENDING),
+        Some(Reply::Retry) => {
+            conn.find(&Frame::new(), name.path()).err() == Some(status::OBJECT_NAME_NOT_FOUND)
+        }
+        _ => false,
+    };
+    if is_gone {
+        // SAFETY: Samba has not begun to open the file.
+        unsafe { name.forget_file() };
+    }
+    Ok(is_gone)
 }
 
 /// Asks the sidecar whether a client may open the file `name`, if a deletion of that file may be due. If
@@ -228,16 +260,31 @@ fn delete(conn: Conn, path: &RelativePath, deletion: &Deletion) -> Result<Delete
 }
 
 fn open<'a>(conn: Conn<'a>, name: Name, options: u32) -> Result<Fsp<'a>, Status> {
+    open_with(conn.top(), name, (create::ACCESS, create::SHARE_ACCESS), options)
+}
+
+/// Opens a file internally, and fails if anybody else has access to its data.
+pub(super) fn open_exclusively<'a>(module: Handle<'a>, name: Name) -> Result<Fsp<'a>, Status> {
+    open_with(module, name, (create::ACCESS, 0), 0)
+}
+
+fn open_with<'a>(
+    module: Handle<'a>,
+    name: Name,
+    share_mode: (u32, u32),
+    options: u32,
+) -> Result<Fsp<'a>, Status> {
+    let (access, share_access) = share_mode;
     let mut fsp = None;
     // SAFETY: Samba makes the same call, with a null request, for its internal opens.
     checked(unsafe {
         vfs::smb_vfs_call_create_file(
-            conn.top(),
+            module,
             ptr::null_mut(),
             None,
             name,
-            create::ACCESS,
-            create::SHARE_ACCESS,
+            access,
+            share_access,
             create::DISPOSITION,
             create::NON_DIRECTORY | options,
             0,
@@ -256,7 +303,7 @@ fn open<'a>(conn: Conn<'a>, name: Name, options: u32) -> Result<Fsp<'a>, Status>
     fsp.ok_or(status::INTERNAL_ERROR)
 }
 
-fn close(fsp: Fsp) -> Result<(), Status> {
-    // SAFETY: the handle is a result of `open`, and is not used again.
+pub(super) fn close(fsp: Fsp) -> Result<(), Status> {
+    // SAFETY: the handle is a result of `open_with`, and is not used again.
     checked(unsafe { smbd::close_file_free(ptr::null_mut(), &mut Some(fsp), Close::Normal) })
 }

@@ -37,8 +37,8 @@ use std::time::Duration;
 use shim_protocol::page::now_ns;
 use shim_protocol::{FileStamp, FileState, Reply, Request, time_of_day_ns};
 
+use super::files::Unreported;
 use super::files::{self, Announced, BackgroundSync, ClockProbe, File, Open, SyncPoint};
-use super::locks::Unreported;
 use super::stamp::{Found, is_announced_behind};
 use super::sync::{self, Detached, NOT_STARTED, Plan, Synced, Waiter};
 use super::tree_connect::Protected;

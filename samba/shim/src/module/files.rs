@@ -11,7 +11,6 @@ use std::mem::ManuallyDrop;
 
 use shim_protocol::{Database, FileStamp, HandleState};
 
-use super::locks::Unreported;
 use super::sync::{Detached, Waiter};
 use crate::abi::smbd::{FileId, Flag, Fsp};
 use crate::connection::deferred;
@@ -147,6 +146,20 @@ pub(crate) struct Postponable {
     /// Whether a SET_INFO request made the change. If so, the report is sent to the sidecar while that
     /// request's changes are being synced.
     pub(crate) is_set_info: bool,
+}
+
+/// What the cluster does not know yet about the locks of a durable open.
+pub(super) struct Unreported {
+    /// The released and the taken locks, each as a record of `brlock.tdb`.
+    pub(super) changes: [Vec<u8>; 2],
+    /// The lock sequences that were reported last.
+    pub(super) known_sequences: Option<[u8; 64]>,
+}
+
+impl Unreported {
+    pub(super) fn of(fsp: Fsp) -> Self {
+        Self { changes: Default::default(), known_sequences: fsp.lock_sequences() }
+    }
 }
 
 thread_local! {

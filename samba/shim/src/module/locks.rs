@@ -12,26 +12,12 @@ use std::mem;
 
 use shim_protocol::{Database, Reply, Request, TdbError};
 
-use super::{create_file, files, reclaim};
+use super::files::{self, Unreported};
 use crate::abi::Opaque;
 use crate::abi::smbd::{FileId, Flag, Fsp};
 use crate::abi::tevent;
 use crate::connection::{self, deferred};
 use crate::self_fence;
-
-/// What the cluster does not know yet about the locks of a durable open.
-pub(super) struct Unreported {
-    /// The released and the taken locks, each as a record of `brlock.tdb`.
-    changes: [Vec<u8>; 2],
-    /// The lock sequences that were reported last.
-    known_sequences: Option<[u8; 64]>,
-}
-
-impl Unreported {
-    pub(super) fn of(fsp: Fsp) -> Self {
-        Self { changes: Default::default(), known_sequences: fsp.lock_sequences() }
-    }
-}
 
 /// The first members of `struct smbd_smb2_lock_state`.
 #[repr(C)]
@@ -41,14 +27,13 @@ struct LockState {
 }
 
 /// Keeps a released or taken `lock` for the report at the end of the LOCK. `key` is the key of the file, and
-/// `version` is the prefix of its record. Returns false if the lock is not part of a LOCK on a protected
-/// handle of this process.
+/// `version` is the prefix of its record. Returns false unless the lock belongs to a protected handle of
+/// this process that is neither closing nor disconnecting.
 pub(crate) fn hold_back_locks(key: &[u8], version: &[u8], lock: &[u8], is_taken: bool) -> bool {
     let (Ok(key), Some(id)) = (key.try_into(), lock.first_chunk().copied().map(u32::from_ne_bytes)) else {
         return false;
     };
-    // Samba also changes the locks of a handle in a CREATE, a reclaim, a disconnect and a CLOSE.
-    if create_file::is_opening() || reclaim::is_reclaim() || !is_tracked(id) {
+    if !is_tracked(id) {
         return false;
     }
     let hold_back = |file: &mut files::File| {

@@ -49,12 +49,21 @@ enum Phase {
     MayBeReplay,
     /// The client has asked to reclaim this open.
     Requested { open: u32 },
-    /// The cluster has given the open to this process. See [`Reclaim::known`].
-    Claimed { known: Option<FileState> },
+    /// The cluster has given the open to this process.
+    Claimed(Claimed),
     /// Samba is opening the file of a protected open.
     Opening(Reclaim),
     /// The shim has made all its checks for this reclaim, and is waiting for the CREATE to end.
     Decided,
+}
+
+/// What the cluster knows about a claimed open, beyond Samba's records. See
+/// [`shim_protocol::Reply::Claimed`].
+#[derive(Clone, Copy)]
+pub(crate) struct Claimed {
+    pub(crate) known: Option<FileState>,
+    pub(crate) deletes_file: bool,
+    pub(crate) has_marked_file: bool,
 }
 
 /// The state of a reclaim while Samba reopens the file.
@@ -63,9 +72,7 @@ struct Reclaim {
     conn: Conn<'static>,
     /// Samba's `struct smbXsrv_open`.
     open: Opaque,
-    /// The file state that the cluster has recorded. It is `None` for a persistent handle, because other
-    /// clients may have changed the file of such a handle.
-    known: Option<FileState>,
+    claimed: Claimed,
     /// The decoded durable cookie. It is `None` until the shim has checked and accepted the file that the
     /// cookie refers to.
     cookie: Option<Cookie<'static>>,
@@ -113,6 +120,11 @@ pub(super) fn is_pending() -> bool {
     !matches!(PHASE.get(), Phase::None)
 }
 
+/// Whether the current CREATE asks for a new open, and Samba has not begun to make it.
+pub(super) fn may_be_replay() -> bool {
+    matches!(PHASE.get(), Phase::MayBeReplay)
+}
+
 /// Whether the current CREATE is a reclaim.
 pub(crate) fn is_reclaim() -> bool {
     !matches!(PHASE.get(), Phase::None | Phase::MayBeReplay)
@@ -124,9 +136,9 @@ pub(crate) fn is_claiming() -> bool {
 }
 
 /// Records that the cluster has given the open to this process ([`shim_protocol::Reply::Claimed`]).
-pub(crate) fn note_claim(known: Option<FileState>) {
+pub(crate) fn note_claim(claimed: Claimed) {
     if !matches!(PHASE.get(), Phase::None | Phase::Decided) {
-        PHASE.set(Phase::Claimed { known });
+        PHASE.set(Phase::Claimed(claimed));
     }
 }
 
@@ -150,7 +162,7 @@ pub(super) unsafe extern "C" fn durable_reconnect(
 ) -> Status {
     let id = own_opens(|own| own.last);
     let claimed = match PHASE.replace(Phase::Decided) {
-        Phase::Claimed { known } => Some(known),
+        Phase::Claimed(claimed) => Some(claimed),
         _ => None,
     };
     let reconnect = || {
@@ -163,11 +175,13 @@ pub(super) unsafe extern "C" fn durable_reconnect(
         }
         status
     };
-    let (conn, known) = match (handle.conn(), claimed) {
-        (Some(conn), None | Some(None)) if matches!(tree_connect::entered(conn), Ok(None)) => {
+    let (conn, claimed) = match (handle.conn(), claimed) {
+        (Some(conn), None | Some(Claimed { known: None, .. }))
+            if matches!(tree_connect::entered(conn), Ok(None)) =>
+        {
             return reconnect();
         }
-        (Some(conn), Some(known)) => (conn, known),
+        (Some(conn), Some(claimed)) => (conn, claimed),
         // `conn` is missing, or the cluster has not given the open to this process. The shim then cannot
         // protect the open, so writes through it would not be synced. Kill the process instead, so that the
         // client reconnects.
@@ -175,14 +189,18 @@ pub(super) unsafe extern "C" fn durable_reconnect(
     };
     // SAFETY: `conn` is kept only for the duration of the reclaim, which ends before this function returns.
     let conn = unsafe { conn.kept() };
-    let begun = Reclaim { conn, open, known, cookie: None, fsp: None, refusal: None };
+    let begun = Reclaim { conn, open, claimed, cookie: None, fsp: None, refusal: None };
     // The cluster protects this open, so refuse the reclaim unless the client is in a protected share.
     let Ok(Some(share)) = tree_connect::entered(conn) else {
         Reclaim { refusal: Some(Refusal::OtherSharePath), ..begun }.give_back(id, OBJECT_NAME_NOT_FOUND);
         return OBJECT_NAME_NOT_FOUND;
     };
     PHASE.set(Phase::Opening(begun));
-    let status = reconnect();
+    let status = if claimed.known.is_some() {
+        super::lock_view::with_own_locks(id, false, reconnect)
+    } else {
+        reconnect()
+    };
     let ended = opening().unwrap_or(begun);
     PHASE.set(Phase::Decided);
     NEW_NAME.take();
@@ -200,13 +218,15 @@ impl Reclaim {
     fn protect(&self, id: u32, share: Protected) {
         let Some(fsp) = self.fsp else { self_fence::end_process() };
         fsp.drop_cached_data();
-        let Some(known) = self.known else {
+        let Some(known) = self.claimed.known else {
             let persistent = Protected { is_relaxed: false, is_persistent: true, ..share };
             if durability::protect(fsp, id, persistent, None).is_err() {
                 self_fence::end_process();
             }
             return;
         };
+        fsp.set(Flag::InitialDeleteOnClose, self.claimed.deletes_file);
+        fsp.set(Flag::DeleteOnClose, self.claimed.has_marked_file);
         let found = Found::of(fsp);
         let mut stamp = found.map_or(known.synced, |found| found.stamp);
         // CephFS may raise a file's write time when it evicts a node, and we must then restore the old time.
@@ -227,7 +247,7 @@ impl Reclaim {
     /// the sidecar the reason for the refusal. Does nothing for a persistent handle, which Samba deals with
     /// itself.
     fn give_back(&self, id: u32, status: Status) {
-        if self.known.is_none() {
+        if self.claimed.known.is_none() {
             return;
         }
         let now = UNIX_EPOCH_NT + time_of_day_ns().cast_unsigned() / 100;
@@ -255,7 +275,7 @@ impl Reclaim {
     /// Finds the file that `cookie` refers to, and compares that file with the state that the cluster has
     /// recorded.
     fn accept(&self, cookie: Cookie) -> Result<(), Refusal> {
-        let Some(known) = &self.known else { return Ok(()) };
+        let Some(known) = &self.claimed.known else { return Ok(()) };
         let ids = (cookie.file(), cookie.inode());
         if let Some(moved) = locate(self.conn, cookie.share_path(), cookie.path(), ids, known)? {
             // SAFETY: `NEW_NAME` keeps the string `moved` alive until the reclaim has ended.
@@ -340,7 +360,7 @@ pub(super) unsafe extern "C" fn fget_dos_attributes(
     // Restore the sparse flag, which Samba before 4.24 loses in a reclaim.
     // SAFETY: `attributes` is set if the call succeeds.
     if update_cookie(fsp) && status == SUCCESS && unsafe { attributes.read() } & SPARSE != 0 {
-        fsp.set(Flag::Sparse);
+        fsp.set(Flag::Sparse, true);
     }
     status
 }

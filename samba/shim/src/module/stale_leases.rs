@@ -54,6 +54,13 @@ pub(crate) fn note_purged(key: &[u8], leases: &[u8]) {
     });
 }
 
+/// Removes `file` from the record of a lease, unless a live process has the file open under that lease. Does
+/// nothing unless the file has a share-mode record.
+pub(super) fn remove(file: FileId, lease: [u8; 32]) {
+    note_purged(&file.key(), &lease);
+    remove_purged();
+}
+
 /// Calls `open`, which opens a file for a client, and retries it once if it failed because of a stale lease.
 /// A stale lease can cause a failure because Samba refuses a lease key that is in use for another file name
 /// (MS-SMB2 3.3.5.9.8). Samba makes that check before it changes anything, so the retry is safe.

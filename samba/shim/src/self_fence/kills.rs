@@ -1,4 +1,4 @@
-//! Detects the processes that were killed by their self-fence timer, so that the sidecar can report them.
+//! Detects the processes that have crashed or were killed by their self-fence timer, and tells the sidecar.
 //!
 //! A killed process cannot report anything, and its exit status looks like any other SIGKILL. So each process
 //! writes its deadline into a table in shared memory. When a parent reaps a killed child whose deadline has
@@ -15,6 +15,7 @@ use std::ptr;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use shim_protocol::Request;
 use shim_protocol::page::now_ns;
 
 use super::instance;
@@ -34,6 +35,9 @@ const PID_BITS: u32 = 22;
 /// not been told yet.
 const KILLED_MS: u64 = u64::MAX >> PID_BITS;
 
+/// Like [`KILLED_MS`], for a process that has crashed.
+const CRASHED_MS: u64 = KILLED_MS - 1;
+
 /// A table entry counts as abandoned once its deadline is this far in the past, and its slot may then be
 /// reused. Entries are abandoned when a process is reaped by a parent other than `smbd`, such as init.
 const ABANDONED_AFTER_MS: u64 = 600_000;
@@ -45,7 +49,7 @@ static TABLE: OnceLock<Option<&'static Table>> = OnceLock::new();
 struct Table {
     /// Each slot contains an [`entry`], or 0 if it is free.
     slots: [AtomicU64; SLOTS],
-    /// Whether any entry is marked as killed. This flag avoids a scan of all slots at each check.
+    /// Whether any entry is marked as killed or crashed. This flag avoids a scan of all slots at each check.
     has_kills: AtomicBool,
 }
 
@@ -62,9 +66,9 @@ pub(super) fn note_deadline(deadline_ns: Option<u64>) {
     }
 }
 
-/// Passes the id of each killed process to `send`. If `send` returns false, the next call tries again. Only
-/// one thread of the instance may call this.
-pub(crate) fn report(send: impl FnMut(u32) -> bool) {
+/// Passes a report of each killed or crashed process to `send`. If `send` returns false, the next call tries
+/// again. Only one thread of the instance may call this.
+pub(crate) fn report(send: impl FnMut(Request) -> bool) {
     if let Some(table) = table() {
         table.report(send);
     }
@@ -88,6 +92,10 @@ unsafe extern "C" fn waitpid(wanted: libc::pid_t, result: *mut c_int, options: c
     {
         // SAFETY: `wait4` has just written the status.
         table.reaped(child.cast_unsigned(), unsafe { *status }, now_ns() / NS_PER_MS);
+        // The client of a crashed process reconnects at once, so the report must not wait for the next tick.
+        if table.has_kills.load(Ordering::SeqCst) {
+            crate::abi::keeping_errno(super::wake_thread);
+        }
     }
     child
 }
@@ -108,7 +116,7 @@ impl Table {
     }
 
     fn note(&self, pid: u32, deadline_ms: Option<u64>, now_ms: u64) {
-        let new = deadline_ms.map_or(0, |deadline_ms| entry(pid, deadline_ms.min(KILLED_MS - 1)));
+        let new = deadline_ms.map_or(0, |deadline_ms| entry(pid, deadline_ms.min(CRASHED_MS - 1)));
         if let Some(slot) = self.slot_of(pid) {
             return slot.store(new, Ordering::SeqCst);
         }
@@ -124,33 +132,41 @@ impl Table {
     fn reaped(&self, pid: u32, status: c_int, now_ms: u64) {
         let Some(slot) = self.slot_of(pid) else { return };
         let was_killed = libc::WIFSIGNALED(status) && libc::WTERMSIG(status) == libc::SIGKILL;
-        if was_killed && deadline_ms_of(slot.load(Ordering::SeqCst)) <= now_ms {
-            slot.store(entry(pid, KILLED_MS), Ordering::SeqCst);
+        // Samba's panic ends in SIGABRT, or in a non-zero exit status if core dumps are disabled.
+        let has_crashed = (libc::WIFSIGNALED(status) && !was_killed)
+            || (libc::WIFEXITED(status) && libc::WEXITSTATUS(status) != 0);
+        if has_crashed || (was_killed && deadline_ms_of(slot.load(Ordering::SeqCst)) <= now_ms) {
+            slot.store(entry(pid, if has_crashed { CRASHED_MS } else { KILLED_MS }), Ordering::SeqCst);
             self.has_kills.store(true, Ordering::SeqCst);
         } else if libc::WIFSIGNALED(status) || libc::WIFEXITED(status) {
             slot.store(0, Ordering::SeqCst);
         }
     }
 
-    fn report(&self, mut send: impl FnMut(u32) -> bool) {
+    fn report(&self, mut send: impl FnMut(Request) -> bool) {
         if !self.has_kills.swap(false, Ordering::SeqCst) {
             return;
         }
-        for slot in self.slots.iter().filter(|slot| deadline_ms_of(slot.load(Ordering::SeqCst)) == KILLED_MS)
-        {
-            if !send(pid_of(slot.load(Ordering::SeqCst))) {
+        for slot in &self.slots {
+            let found = slot.load(Ordering::SeqCst);
+            let report = match deadline_ms_of(found) {
+                KILLED_MS => Request::TimerKill { pid: pid_of(found) },
+                CRASHED_MS => Request::Crash { pid: pid_of(found) },
+                _ => continue,
+            };
+            if !send(report) {
                 return self.has_kills.store(true, Ordering::SeqCst);
             }
             slot.store(0, Ordering::SeqCst);
         }
     }
 
-    /// Finds the slot of a process. An entry that is marked as killed is skipped, because it belongs to an
-    /// earlier process with the same id.
+    /// Finds the slot of a process. An entry that is marked as killed or crashed is skipped, because it
+    /// belongs to an earlier process with the same id.
     fn slot_of(&self, pid: u32) -> Option<&AtomicU64> {
         self.candidates(pid).find(|slot| {
             let found = slot.load(Ordering::SeqCst);
-            pid_of(found) == pid && deadline_ms_of(found) != KILLED_MS
+            pid_of(found) == pid && deadline_ms_of(found) < CRASHED_MS
         })
     }
 
@@ -179,24 +195,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_sigkill_after_the_deadline_is_reported_and_only_once() {
+    fn only_a_crash_and_a_sigkill_after_the_deadline_are_reported_and_only_once() {
         let table = Table::map().expect("memory");
         // These process ids all compete for the same slots.
-        let pids @ [starved, renewed, exited, disarmed] = [0, 1, 2, 3].map(|round| 7 + round * SLOTS as u32);
+        let pids @ [starved, renewed, exited, disarmed, crashed] =
+            [0, 1, 2, 3, 4].map(|round| 7 + round * SLOTS as u32);
         pids.into_iter().for_each(|pid| table.note(pid, Some(100), 0));
         table.note(renewed, Some(200), 50);
         table.note(disarmed, None, 50);
         table.reaped(exited, 0, 150);
+        table.reaped(crashed, libc::SIGABRT, 50);
         [starved, renewed, disarmed].into_iter().for_each(|pid| table.reaped(pid, libc::SIGKILL, 150));
 
         let mut attempts = Vec::new();
         for is_sent in [false, true, true] {
-            table.report(|pid| {
-                attempts.push((pid, is_sent));
+            table.report(|report| {
+                attempts.push((report, is_sent));
                 is_sent
             });
         }
-        assert_eq!(attempts, [(starved, false), (starved, true)]);
+        let (killed, crashed) = (Request::TimerKill { pid: starved }, Request::Crash { pid: crashed });
+        assert_eq!(attempts, [(killed.clone(), false), (killed, true), (crashed, true)]);
         assert!(table.slots.iter().all(|slot| slot.load(Ordering::SeqCst) == 0));
     }
 }

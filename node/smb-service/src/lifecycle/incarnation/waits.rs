@@ -108,6 +108,7 @@ impl Incarnation {
             return Ok(reply_to(&GateDecision::Undecided));
         }
         self.context.problems.note_entry(&share);
+        super::creates::show_new_names(&self.opens);
         // Retry the share's pending file deletions, but only if the record layout of this Samba version is
         // known. Otherwise the deletions cannot be completed here. They then stay pending until a node with a
         // known Samba version serves the share.
@@ -138,9 +139,7 @@ impl Incarnation {
     /// the record earlier, it would refuse the reclaim, and the client would give up its handle.
     pub(super) async fn look_up(&self, open: DurableFileId, connection: &SmbdConnection) -> Reply {
         let _waiting = self.context.waiting_clients.begin();
-        let disconnected = self.capture.wait_for_previous_process(open, connection.pid(), &self.reconciled);
-        let settled = self.coordination.until_settled(open, Box::pin(disconnected));
-        let is_final = timeout(self.context.held_max(), settled).await.is_ok();
+        let is_final = self.until_released(open, connection.pid()).await;
         let found = self.opens.replica.read(|state| history::opens::found(state.open(open)));
         self.context.history.opens.asked(open, connection.client_address(), found);
         if is_final {
@@ -148,6 +147,14 @@ impl Incarnation {
         }
         warn!(durable_file_id = %open, "a durable reconnect has timed out: the smbd process or node that had the handle has not released it, so the client may lose the handle; see `holdfast status`");
         self.opens.smbd.topology.reply_to_timed_out_lookup()
+    }
+
+    /// Waits until a process or node that has lost its client has given up `open`, and the open's records are
+    /// in Samba's databases. Returns false after a timeout.
+    pub(super) async fn until_released(&self, open: DurableFileId, requester: u32) -> bool {
+        let disconnected = self.capture.wait_for_previous_process(open, requester, &self.reconciled);
+        let settled = self.coordination.until_settled(open, Box::pin(disconnected));
+        timeout(self.context.held_max(), settled).await.is_ok()
     }
 }
 

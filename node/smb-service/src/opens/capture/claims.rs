@@ -19,10 +19,9 @@ use samba::OpenImage;
 use samba::records::OpenGlobal;
 use shim_protocol::{Refusal, Reply};
 use statedb::{
-    AccessMask, CloseReason, DurableFileId, Instance, Millis, Open, OpenDescription, Outcome, Reclaim,
-    Rejection, Request, State,
+    AccessMask, CloseReason, CreateOptions, DurableFileId, Instance, Millis, Open, OpenDescription, Outcome,
+    Reclaim, Rejection, Request, State,
 };
-use support::error_chain::chain;
 use support::tasks;
 use tokio::sync::OwnedMutexGuard;
 use tracing::{info, warn};
@@ -31,7 +30,7 @@ use super::Capture;
 use super::degrade::{Scope, degrade};
 use crate::installation::topology::MinorChange;
 use crate::opens::local_opens::{LocalOpen, described, propose_and_apply};
-use crate::opens::orphans::databases::with_databases;
+use crate::opens::orphans::databases::remove_records;
 use crate::opens::tree_connects::TreeConnect;
 use crate::process::connection::{Claim, SmbdConnection};
 use crate::process::file_state;
@@ -69,6 +68,9 @@ impl Capture {
             return Err(Refused::not_found(id));
         }
         connection.claim = Some(Claim { open: id, record_holders, left, is_ahead: claimed_ahead.is_some() });
+        self.note_reclaim(id, connection.pid());
+        let deletes_file = local.description.create_options.0 & CreateOptions::DELETE_ON_CLOSE != 0;
+        let has_marked_file = local.description.delete_on_close;
 
         let local = LocalOpen { process: Some(connection.pid()), ..local };
         self.note_record(&local, value)?;
@@ -82,7 +84,72 @@ impl Capture {
         }
         let away_ns = timeout.0.saturating_sub(left.0).saturating_mul(1_000_000);
         let lost_at_ns = shim_protocol::time_of_day_ns().saturating_sub_unsigned(away_ns);
-        Ok(Reply::Claimed { known: Some(file_state::for_smbd(known, lost_at_ns)) })
+        Ok(Reply::Claimed {
+            known: Some(file_state::for_smbd(known, lost_at_ns)),
+            deletes_file,
+            has_marked_file,
+        })
+    }
+
+    /// Old versions of Samba reclaim an open only if its file has no other. This closes the client's other
+    /// opens, so that it gets the one that it asks for first. Opens with delete-on-close always give way,
+    /// because plain Samba would have closed them at the disconnect.
+    pub(super) async fn close_opens_beside(&self, id: DurableFileId) -> Result<(), Refused> {
+        if self.opens.smbd.layout()?.reclaims_beside_other_opens {
+            return Ok(());
+        }
+        let others: Option<Vec<_>> = self.opens.replica.read(|state| {
+            let wanted = Some(&state.open(id)?.description).filter(|open| !open.deletes_its_file())?;
+            let id_if_gives_way = |Open { description: other, .. }: &Open| {
+                let is_of_client =
+                    (other.client_guid, &other.durable_owner) == (wanted.client_guid, &wanted.durable_owner);
+                (is_of_client || other.deletes_its_file()).then_some(other.durable_file_id)
+            };
+            let opens = state.opens_of_file(wanted.file);
+            opens.filter(|open| open.description.durable_file_id != id).map(id_if_gives_way).collect()
+        });
+        for other in others.unwrap_or_default() {
+            self.close_refused(other, CloseReason::SeveralOpens).await?;
+        }
+        Ok(())
+    }
+
+    fn note_reclaim(&self, open: DurableFileId, process: u32) {
+        let mut reclaiming = self.reclaiming.lock();
+        // The entry of a killed process stays until its open is closed.
+        reclaiming.retain(|open, _| self.opens.index().get(*open).is_some());
+        reclaiming.insert(open, process);
+    }
+
+    /// The open that `process` has begun to reclaim.
+    pub(crate) fn reclaimed_by(&self, process: u32) -> Option<DurableFileId> {
+        self.reclaiming.lock().iter().find(|(_, reclaiming)| **reclaiming == process).map(|(open, _)| *open)
+    }
+
+    /// Closes a disconnected open whose CREATE the client has replayed. The open is reclaimed first, so that
+    /// it neither counts as lost nor deletes its file.
+    pub(crate) async fn close_first_attempt(
+        &self,
+        first: &OpenDescription,
+        in_order: OwnedMutexGuard<()>,
+    ) -> Result<(), Refused> {
+        let (opens, open) = (&self.opens, first.durable_file_id);
+        let left = match self.commit_claim(first).await {
+            // It has expired or was purged in the meantime.
+            Err(Refused::Rejected(_)) => return Ok(()),
+            claimed => claimed?,
+        };
+        let closed = opens
+            .proposer
+            .propose_all(vec![Request::GrantClaim { open, left }, Request::Close(open)])
+            .await?;
+        opens.index().remove(open);
+        drop(in_order);
+        info!(durable_file_id = %open, share = %first.share, "a client has replayed the CREATE of an open");
+        let index = closed.iter().map(|(log_id, _)| log_id.index).max().unwrap_or_default();
+        opens.replica.applied_through(index).await;
+        remove_records(opens, first).await;
+        Ok(())
     }
 
     /// Commits the claim of an open, and returns how much of its timeout was left.
@@ -221,16 +288,30 @@ impl Capture {
             self.report_late_reclaim(open);
             return Ok(());
         };
-        let (file, share, path) = (local.description.file, &local.description.share, &local.description.path);
+        let (share, path) = (&local.description.share, &local.description.path);
         let Some(reason) = self.reason_to_close(&local, tree_id, refusal, connection).await? else {
             info!(durable_file_id = %open, %share, %path, "a durable reconnect does not match its open (share, name, ClientGuid or lease key); keeping the open");
             self.report_late_reclaim(open);
             return Ok(());
         };
-        let in_order = opens.lock_file(file).await;
+        self.close_refused(open, reason).await
+    }
+
+    /// Closes a disconnected open that Samba cannot give back, and removes its records.
+    pub(crate) async fn close_refused(
+        &self,
+        open: DurableFileId,
+        reason: CloseReason,
+    ) -> Result<(), Refused> {
+        let opens = &self.opens;
+        let Some(found) = opens.replica.verified_open(open) else { return Ok(()) };
+        let (is_orphan, description) = (found.holder().is_none(), found.description);
         // Keep the open if another process has claimed it in the meantime.
-        if opens.index().get(open).is_none_or(|local| local.process.is_some()) {
-            return Ok(());
+        let Some(in_order) = opens.lock_if_disconnected(&description).await else { return Ok(()) };
+        let OpenDescription { share, path, .. } = &description;
+        if is_orphan {
+            let claim = Reclaim { durable_file_id: open, create_guid: description.create_guid };
+            opens.proposer.propose(Request::Claim(claim)).await?;
         }
         let (log_id, outcome) = opens.proposer.propose(Request::RefuseClaim { open, reason }).await?;
         if outcome != Outcome::Closed {
@@ -240,14 +321,7 @@ impl Capture {
         drop(in_order);
         warn!(durable_file_id = %open, %share, %path, %reason, "reclaim refused; the handle is lost");
         opens.replica.applied_through(log_id.index).await;
-        // Remove the records before the client gets its response, because the client's next request may be
-        // for the same file.
-        let removed = with_databases(&opens.smbd, &opens.replica, &opens.key_filter, move |databases| {
-            databases.remove(open, file)
-        });
-        if let Some(Err(error)) = removed.await {
-            warn!(durable_file_id = %open, error = %chain(&error), "cannot remove the records of a refused open yet");
-        }
+        remove_records(opens, &description).await;
         Ok(())
     }
 

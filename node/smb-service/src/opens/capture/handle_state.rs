@@ -1,11 +1,9 @@
 //! Replicates the state that a client sets on its handle. Samba keeps this state in memory while the client
 //! is connected, so it cannot be taken from a record.
 //!
-//! The cluster must know which open has marked a file for deletion (FileDispositionInformation), because that
-//! open does not survive a disconnect: Samba closes it, and deletes the file unless the file has other opens.
-//! Those other opens do survive a disconnect, since a program on Linux can go on using a file that it has
-//! unlinked. The share modes show only that the file is marked, so the sidecar sets `delete_on_close` in the
-//! description of the open that marked it.
+//! The cluster must know which open has marked a file for deletion (FileDispositionInformation), because the
+//! file is deleted if that open ends without its client. The share modes show only that the file is marked,
+//! so the sidecar sets `delete_on_close` in the description of the open that marked it.
 //!
 //! Limit: CreateOptions other than FILE_DELETE_ON_CLOSE are not replicated.
 

@@ -204,10 +204,12 @@ fn effects_of_share_modes(
             // The open has only lost caching rights. No commit is needed here, because a later request will
             // cover the change. There are two cases. If smbd is starting a CLOSE, it deletes the open's
             // record next. If another client has broken the oplock, the process of that client stores the
-            // share modes again before it responds.
+            // share modes again before it responds. A CLOSE that deletes the file is reported now, because
+            // the open must not come back without its file.
             ImageChange::Changed
                 if topology.may_defer(loss_of_caching(&before))
                     && local.process == Some(process)
+                    && !(local.description.deletes_its_file() || before.is_marked_for_deletion())
                     && image.has_only_lost_caching_since(&before, share_modes) => {}
             // Only the open's process has changed. This is reported with the open's own record, which smbd
             // stores next.

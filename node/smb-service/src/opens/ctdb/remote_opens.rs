@@ -156,7 +156,12 @@ async fn close_if_contradicted(
     let id = image.durable_file_id();
     let is_contradicted = if let SharedRecord::Locks(_) = record {
         let locks = BrlockEntry::decode_all(local.smbd.layout()?, value)?;
-        let ended = ended(socket, locks.iter().map(|lock| lock.server_id)).await;
+        let own = image.entry().server_id;
+        let ended = ended(socket, locks.iter().map(|lock| lock.server_id).chain([own])).await;
+        // A live process has released the locks itself, and reports that at the end of its request.
+        if own != ServerId::DISCONNECTED && !ended.contains(&own) {
+            return Ok(());
+        }
         let locks = live_holders(local, &ended).locks_of(&locks);
         // Pass empty share modes, because reading the real ones here could deadlock with a process that is
         // waiting for this record. As a result, even a lock taken under the missing open's own lease counts

@@ -9,10 +9,11 @@ use samba::databases::{LocalDatabases, Orphan, PlaceError, StoreError};
 use statedb::{DurableFileId, FileKey, OpenDescription};
 use support::error_chain::chain;
 use support::os;
-use tracing::debug;
+use tracing::{debug, warn};
 
 use crate::installation::SmbdSetup;
 use crate::key_filter::KeyFilter;
+use crate::opens::local_opens::LocalOpens;
 
 /// If an orphan still cannot be placed after this time, it is closed, so that clients can enter the orphan's
 /// share on this node. The timeout is longer than transient failures, such as a locked record or a database
@@ -23,6 +24,16 @@ pub(super) const PLACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a record that `smbd` has locked. `smbd` holds such a lock while it waits for the
 /// cluster, so this is longer than an election. The wait blocks only a worker thread.
 pub(super) const RECORD_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Removes the records of a closed open now, instead of leaving that to the reconciler. The client's next
+/// request may be for the same file.
+pub(crate) async fn remove_records(opens: &LocalOpens, open: &OpenDescription) {
+    let (id, file) = (open.durable_file_id, open.file);
+    let remove = move |databases: &mut LocalDatabases| databases.remove(id, file);
+    if let Some(Err(error)) = with_databases(&opens.smbd, &opens.replica, &opens.key_filter, remove).await {
+        warn!(durable_file_id = %id, error = %chain(&error), "cannot remove the records of a closed open yet");
+    }
+}
 
 /// Runs `work` on Samba's databases, on a blocking thread. Returns `None` if the databases cannot be opened
 /// or their layout is unknown.

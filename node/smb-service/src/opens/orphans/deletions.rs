@@ -1,8 +1,7 @@
-//! Completes the deletions that a dead `smbd` left pending.
+//! Completes the deletions of delete-on-close opens that have ended without their clients.
 //!
-//! Samba does not keep a delete-on-close open for a disconnected client: Samba closes the open and deletes
-//! the file, unless the file has other opens. If `smbd` dies, it neither closes the open nor deletes the
-//! file. The cluster then closes the open and remembers the file ([`statedb::DeletePending`]). When the
+//! Such an open has expired, was purged, or could not survive the death of its process. Samba does not delete
+//! the file then, so the cluster remembers it ([`statedb::DeletePending`]). When the
 //! deletion is due at this node, the main process of `smbd` forks a *deleter* process. The deleter asks this
 //! module which files to delete, one at a time.
 //!
@@ -63,8 +62,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often deletions in progress are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Completes the pending file deletions that are assigned to this node. A deletion is left pending when an
-/// `smbd` process dies before it can delete the file.
+/// Completes the pending file deletions that are assigned to this node.
 #[derive(Debug)]
 pub(crate) struct Deletions {
     opens: Arc<LocalOpens>,
@@ -293,23 +291,23 @@ impl Deletions {
         };
         match result {
             Deleted::Done if status != 0 => {
-                info!(%file, %share, %path, "left the delete-on-close of a dead smbd process to Samba: the file is marked for deletion at its last CLOSE")
+                info!(%file, %share, %path, "left the delete-on-close of a lost handle to Samba: the file is marked for deletion at its last CLOSE")
             }
             Deleted::Done => {
-                info!(%file, %share, %path, "completed the delete-on-close of a dead smbd process")
+                info!(%file, %share, %path, "completed the delete-on-close of a lost handle")
             }
             Deleted::Missing => debug!(%file, %share, %path, "a file to be deleted no longer exists"),
             Deleted::Changed => {
-                info!(%file, %share, %path, "cancelled the delete-on-close of a dead smbd process: the file was changed afterwards")
+                info!(%file, %share, %path, "cancelled the delete-on-close of a lost handle: the file was changed afterwards")
             }
             Deleted::NotMounted => {
-                error!(%file, %share, %path, "cannot complete the delete-on-close of a dead smbd process: the share's storage is not mounted here, or has another device number; delete the file by hand");
+                error!(%file, %share, %path, "cannot complete the delete-on-close of a lost handle: the share's storage is not mounted here, or has another device number; delete the file by hand");
             }
             Deleted::Failed if status == OUTSIDE_SHARE => {
                 error!(target: audit::TARGET, %file, %share, %path, "refused a pending deletion outside its share: the share has another path here, or the record is forged");
             }
             Deleted::InUse | Deleted::Failed => {
-                error!(%file, %share, %path, status = format!("{status:#010x}"), "cannot complete the delete-on-close of a dead smbd process: Samba has refused with this NTSTATUS; delete the file by hand");
+                error!(%file, %share, %path, status = format!("{status:#010x}"), "cannot complete the delete-on-close of a lost handle: Samba has refused with this NTSTATUS; delete the file by hand");
             }
         }
         let (log_id, _) = self.opens.proposer.propose(Request::FileDeleted(file)).await?;

@@ -1,0 +1,165 @@
+//! Handles a CREATE that a client sends again, because its server died before the response.
+//!
+//! The first attempt may have left an open and a file behind, and the replay would conflict with both. So the
+//! first attempt is undone, and Samba carries out the replay as a new request. The CreateGuid tells which
+//! attempts belong together (MS-SMB2 3.3.5.9.10).
+//!
+//! - If the first attempt has committed its open, the sidecar closes that. A file that it has made is
+//!   unlinked if it is empty and unchanged, and is otherwise opened.
+//! - If it has only been announced, the file is unlinked if it is empty, belongs to the user, and is not
+//!   open.
+//!
+//! An empty file is made again, because the first attempt may not have stored its ACL and attributes.
+//!
+//! Only a `strict` share announces a CREATE, because that takes a commit. The cluster forgets the
+//! announcement before any other SMB request makes a file of that name.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::ffi::CStr;
+use std::mem::ManuallyDrop;
+
+use shim_protocol::page::key_hash;
+use shim_protocol::{Create, Reply, Request};
+
+use super::wanted::Wanted;
+use super::{deletion, reclaim, stale_leases, stamp, sync, tree_connect};
+use crate::abi::smbd::{Conn, Name};
+use crate::abi::tevent::Frame;
+use crate::abi::vfs::{self, Handle};
+use crate::{connection, self_fence};
+
+thread_local! {
+    /// The CreateGuid of the current CREATE, if that may get a protected handle.
+    static CREATE_GUID: Cell<Option<[u8; 16]>> = const { Cell::new(None) };
+    /// The name for which the cluster has recorded the current CREATE.
+    static ANNOUNCED: Cell<Option<u64>> = const { Cell::new(None) };
+    /// The keys that this process has in Samba's replay cache. This is never dropped, because Samba may
+    /// delete records while it exits.
+    static CACHED: ManuallyDrop<RefCell<BTreeSet<[u8; 32]>>> = ManuallyDrop::default();
+}
+
+/// Notes the start of a CREATE, with its tree connect and CreateGuid if it asks for a durable v2 handle.
+pub(super) fn begin_create(durable: Option<(Conn, [u8; 16])>) {
+    let protected = durable.filter(|(conn, _)| tree_connect::protection(*conn).is_some());
+    CREATE_GUID.set(protected.map(|(_, create_guid)| create_guid));
+}
+
+/// Undoes an earlier attempt of the current CREATE, and announces this one if it is about to make a file.
+/// Returns true if the earlier attempt has made the file, and the file has to be opened as it is.
+pub(super) fn before_open(handle: Handle, wanted: &Wanted) -> bool {
+    let Wanted { conn, name, lease, .. } = *wanted;
+    let (Some(share), Some(page)) = (tree_connect::protection(conn), self_fence::page()) else {
+        return false;
+    };
+    let hash = hash_of(conn, &[name.path()]);
+    let file = wanted.file().map(|file| file.key());
+    let makes_file = file.is_none() && wanted.may_create();
+    let create_guid = CREATE_GUID.get().filter(|_| wanted.may_be_durable && name.stream().is_none());
+    let announces = create_guid.is_some() && makes_file && !share.is_relaxed;
+    if makes_file && !announces {
+        before_new_name(conn, &[name.path()]);
+    }
+    let Some(create_guid) = create_guid else { return false };
+    let may_have_open = match lease {
+        Some(lease) => page.may_track_lease(&lease),
+        None => file.is_some_and(|file| page.may_track_file(&file)),
+    };
+    if !(announces || may_have_open || page.may_be_new_name(hash)) {
+        return false;
+    }
+    // SAFETY: `conn` is the tree connect of a client. `geteuid` takes no arguments.
+    let (client_guid, uid) = unsafe { (conn.client_guid(), libc::geteuid()) };
+    let directory = wanted.directory.map_or(0, |directory| directory.name().stat().inode);
+    let create = Create { name: hash, client_guid, create_guid, directory, uid, file, lease, announces };
+    let reply = connection::ask(&Request::Creating(create));
+    ANNOUNCED.set((announces || matches!(reply, Some(Reply::Replayed { .. }))).then_some(hash));
+    let Some(Reply::Replayed { committed }) = reply else { return false };
+    let stat = name.stat();
+    let is_own = match committed {
+        // A later change, such as a named stream, may be another client's.
+        Some(known) => stamp::nanoseconds(stat.ctime.tv_sec, stat.ctime.tv_nsec) <= known.change_time_ns,
+        None => stat.uid == uid || inherits_owner(wanted),
+    };
+    let is_undone = is_own && wanted.may_create() && unlink_if_unused(handle, wanted).is_some();
+    committed.is_some() && !is_undone
+}
+
+/// Whether the file has the owner of its directory because of the option `inherit owner`.
+fn inherits_owner(Wanted { conn, directory, name, .. }: &Wanted) -> bool {
+    conn.inherits_owner() && directory.is_some_and(|directory| directory.name().stat().uid == name.stat().uid)
+}
+
+/// Unlinks the file if it is empty and nobody has it open.
+fn unlink_if_unused(handle: Handle, wanted: &Wanted) -> Option<()> {
+    let (frame, directory, file) = (Frame::new(), wanted.directory?, wanted.file()?);
+    let (name, _) = wanted.conn.find(&frame, wanted.name.path()).ok()?;
+    let last = Name::new(&frame, &sync::split(name.path()).1)?;
+    // The guard keeps other clients out. It is opened as root, because the file may lack its ACL.
+    let guard = sync::as_root(|| deletion::open_exclusively(handle.next(), name)).ok()?;
+    let stat = guard.name().stat();
+    let is_unlinked = guard.file_id() == file
+        && (stat.size, stat.nlink, stat.mode & libc::S_IFMT) == (0, 1, libc::S_IFREG)
+        // SAFETY: the directory and the name exist.
+        && unsafe { vfs::smb_vfs_call_unlinkat(handle.next(), directory, last, 0) } == 0;
+    // A crashed process leaves its lease behind, and Samba would refuse that lease for another file.
+    if let Some(lease) = wanted.lease.filter(|_| is_unlinked) {
+        stale_leases::remove(file, lease);
+    }
+    let _ = sync::as_root(|| deletion::close(guard));
+    // SAFETY: Samba has not begun to open the file.
+    is_unlinked.then(|| unsafe { wanted.name.forget_file() })
+}
+
+/// Called before a request that is not announced makes a name. The parts of its path are relative to the
+/// share.
+pub(super) fn before_new_name(conn: Conn, path: &[&CStr]) {
+    let name = hash_of(conn, path);
+    if tree_connect::protection(conn).is_some()
+        && self_fence::page().is_some_and(|page| page.may_be_new_name(name))
+    {
+        connection::ask(&Request::NotCreating { name });
+    }
+}
+
+fn hash_of(conn: Conn, path: &[&CStr]) -> u64 {
+    let parts = [conn.directory()].into_iter().chain(path.iter().copied());
+    let components = parts.flat_map(|part| part.to_bytes().split(|byte| *byte == b'/'));
+    key_hash(&Vec::from_iter(components.filter(|name| !matches!(name, [] | [b'.']))).join(&b'/'))
+}
+
+/// Whether the cluster has recorded the current CREATE.
+pub(super) fn is_announced() -> bool {
+    ANNOUNCED.get().is_some()
+}
+
+/// Ends the announcement of the current CREATE. The grant of a protected open has done that already.
+pub(super) fn end_announcement(is_granted: bool) {
+    if let Some(name) = ANNOUNCED.take().filter(|_| !is_granted) {
+        connection::ask(&Request::NotCreating { name });
+    }
+}
+
+/// Whether Samba may be about to look the current CREATE up in its replay cache.
+pub(crate) fn may_be_replay() -> bool {
+    CREATE_GUID.get().is_some() && reclaim::may_be_replay()
+}
+
+/// Notes that this process stores or deletes a record of `smbXsrv_open_global.tdb`. Since Samba 4.25, the
+/// records whose key is a ClientGuid and a CreateGuid are the replay cache.
+pub(crate) fn note_replay_cache(key: &[u8], is_stored: bool) {
+    let Ok(key) = key.try_into() else { return };
+    CACHED.with(
+        |cached| if is_stored { cached.borrow_mut().insert(key) } else { cached.borrow_mut().remove(&key) },
+    );
+}
+
+/// Whether this is an entry of the replay cache that another process has left, and that names no open which
+/// Samba could give back. The value is the id of the open, or zero while the CREATE is in progress.
+pub(crate) fn is_abandoned_attempt(key: &[u8], value: &[u8]) -> bool {
+    let (Ok(key), Ok(open)) = (<[u8; 32]>::try_from(key), value.try_into().map(u32::from_be_bytes)) else {
+        return false;
+    };
+    let has_open = open != 0 && self_fence::page().is_none_or(|page| page.may_track_id(open));
+    !has_open && !CACHED.with(|cached| cached.borrow().contains(&key))
+}

@@ -1,0 +1,147 @@
+//! What a replayed CREATE must not get, and what a reclaim that crashes `smbd` costs.
+
+use std::os::unix::fs::{MetadataExt, chown};
+
+use harness::smb_client::CreateAction;
+
+use crate::data_safety::scene::{Mode, NEW, Scene, close_reason};
+use crate::prelude::*;
+
+/// Compiles a library that runs `action` in the place of an `openat` for which `condition` holds. The
+/// condition is a C expression of `name` and `flags`.
+fn instead_of_openat(condition: &str, action: &str) -> Preload {
+    let hook = |function| {
+        format!(
+            "int {function}(int at, const char *name, int flags, int mode) {{
+                if ({condition}) {action};
+                return ((int (*)(int, const char *, int, int))dlsym(RTLD_NEXT, \"{function}\"))(at, name, flags, mode);
+            }}\n"
+        )
+    };
+    let headers = "#define _GNU_SOURCE\n#include <dlfcn.h>\n#include <stdlib.h>\n#include <string.h>\n#include <unistd.h>\n";
+    Preload::compile(&[headers.to_owned(), hook("openat"), hook("openat64")].concat()).unwrap()
+}
+
+/// The node dies after it has announced the CREATEs, but before it has made their files. Others then use the
+/// names.
+#[test(Samba, Root)]
+async fn a_replay_never_gets_a_file_that_somebody_else_has_made() {
+    let marks = tempfile::tempdir().unwrap();
+    set_mode(marks.path(), 0o777);
+    // Only the first attempt to make each file hangs: 0100 is O_CREAT, and a link cannot be made twice.
+    let is_first = format!(
+        "flags & 0100 && strstr(name, \"by \") && !({{ char mark[999] = \"{}/\"; symlink(\"-\", strcat(mark, strstr(name, \"by \"))); }})",
+        marks.path().display()
+    );
+    let library = instead_of_openat(&is_first, "for (;;) pause()");
+    for options in [pair(), all_active()] {
+        fs::read_dir(&marks).unwrap().for_each(|mark| fs::remove_file(mark.unwrap().path()).unwrap());
+        let mut scene = Scene::start_with(Mode::Strict, options.with_preload(&library)).await;
+        let mut attempts = Vec::new();
+        make_dir(&scene.path("replaced"));
+        for name in [
+            "by nobody",
+            "by a create",
+            "by a durable create",
+            "by a rename",
+            "by another user",
+            "by a writer",
+            r"replaced\by a rename of the directory",
+        ] {
+            let request = CreateRequest {
+                disposition: CreateDisposition::Create,
+                ..CreateRequest::durable_v2_with_lease(name)
+            };
+            let client = scene.client().await;
+            let (tree, first) = (client.tree.clone(), request.clone());
+            tokio::spawn(async move { tree.create(first).await });
+            wait::until!(
+                marks.path().join(name.trim_start_matches(r"replaced\")).is_symlink(),
+                "the first attempt"
+            );
+            attempts.push((client, request));
+        }
+        scene.fail([]).await;
+
+        // The colleague is the same user, and leaves the files empty.
+        let colleague = scene.client().await;
+        colleague.tree.create(CreateRequest::new("by a create")).await.unwrap().close().await.unwrap();
+        colleague.open("by a durable create").await.close().await.unwrap();
+        let renamed = colleague.tree.create(CreateRequest::new("other")).await.unwrap();
+        renamed.rename("by a rename", false).await.unwrap();
+        renamed.close().await.unwrap();
+        let user = scene.path("by a rename").metadata().unwrap().uid();
+        fs::rename(scene.path("replaced"), scene.path("former")).unwrap();
+        make_dir(&scene.path("replaced"));
+        for (name, uid, contents) in [
+            ("by another user", user + 1, &b""[..]),
+            ("by a writer", user, NEW),
+            ("replaced/by a rename of the directory", user, b""),
+        ] {
+            make_file(&scene.path(name), contents);
+            chown(scene.path(name), Some(uid), None).unwrap();
+        }
+
+        for (client, request) in attempts {
+            let replayed =
+                scene.again(&client).await.tree.with_sequence(1, true).create(request.clone()).await;
+            let expected = match &*request.path {
+                "by nobody" => Ok(CreateAction::Created),
+                _ => Err(Some(NtStatus::OBJECT_NAME_COLLISION)),
+            };
+            let found = replayed.map(|open| open.response().action).map_err(|error| error.status());
+            assert_eq!(found, expected, "{}", request.path);
+        }
+    }
+}
+
+#[test(Samba, VfsModules, Long)]
+async fn a_replay_keeps_what_another_client_has_added_to_its_empty_file() {
+    let options = pair().with_share_option("vfs objects", "streams_xattr");
+    let mut scene = Scene::start_with(Mode::Strict, options).await;
+    let client = scene.client().await;
+    let request = CreateRequest {
+        disposition: CreateDisposition::Create,
+        ..CreateRequest::durable_v2_with_lease("new")
+    };
+    client.durable(request.clone()).await;
+    scene.fail([&client]).await;
+    let colleague = scene.client().await;
+    let stream = colleague.tree.create(CreateRequest::new("new:stream")).await.unwrap();
+    stream.write(0, NEW).await.unwrap();
+    stream.close().await.unwrap();
+
+    let replayed = scene.again(&client).await.tree.with_sequence(1, true).create(request).await.unwrap();
+    assert_eq!(replayed.response().action, CreateAction::Created);
+    let stream = colleague.tree.create(CreateRequest::new("new:stream")).await.unwrap();
+    assert_eq!(stream.read(0, 100).await.unwrap(), NEW);
+}
+
+#[test(EverySamba, Ci)]
+async fn a_reclaim_that_crashes_smbd_costs_only_that_handle() {
+    let armed = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+    fs::remove_file(&armed).unwrap();
+    // Samba opens the file for its data only after the claim. 3 is O_ACCMODE.
+    let is_fatal = format!("flags & 3 && strstr(name, \"fatal\") && access({:?}, F_OK) == 0", &*armed);
+    let library = instead_of_openat(&is_fatal, "abort()");
+    let mut scene = Scene::start_with(Mode::Strict, pair().with_preload(&library)).await;
+    let client = scene.client().await;
+    let opens = [client.open("earlier").await, client.open("fatal").await, client.open("later").await];
+    opens[0].lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
+    scene.fail([&client]).await;
+    fs::write(&armed, "").unwrap();
+
+    let crashing = scene.again(&client).await;
+    crashing.reclaim(&opens[0]).await.unwrap();
+    let crashed = crashing.tree.create(opens[1].reconnect_request()).await;
+    assert!(matches!(crashed, Err(SmbError::Disconnected { .. })), "{crashed:?}");
+    scene.cluster.wait_for_log(scene.node, "reclaim refused").await.unwrap();
+
+    let client = scene.again(&client).await;
+    client.reclaim(&opens[0]).await.unwrap().lock(&[LockElement::unlock(0, 1)]).await.unwrap();
+    assert_eq!(client.reclaim(&opens[1]).await.err(), Some(NtStatus::OBJECT_NAME_NOT_FOUND));
+    client.reclaim(&opens[2]).await.unwrap();
+    assert_eq!(close_reason(&scene.finished_failover().await, &opens[1]), "samba-refused");
+    fs::remove_file(&armed).unwrap();
+    client.open("fatal").await;
+}
