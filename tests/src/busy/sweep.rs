@@ -232,6 +232,10 @@ impl Stage {
     async fn run(&mut self, cases: &[Case], earlier: Option<Fault>, fault: Fault) -> Result<Vec<Seen>> {
         let connecting = stream::iter(cases).map(|case| self.connect(case.job));
         let mut workers: Vec<_> = connecting.buffered(AT_ONCE).try_collect().await?;
+        if fault == Fault::PowerCut {
+            // The jobs' files were there long before.
+            nix::unistd::syncfs(fs::File::open(self.cluster.site().share_dir())?)?;
+        }
         if let Some(earlier) = earlier {
             let last_at_rest = |Case { job, step, .. }| {
                 (0..=step.div_ceil(2))
