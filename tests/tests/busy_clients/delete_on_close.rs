@@ -66,7 +66,7 @@ async fn the_file_stays_until_the_handle_is_closed_purged_or_expired() {
     }
 }
 
-/// The handle's own lease needs no break, so Samba would let the client write to the doomed file.
+/// The handle's own lease needs no break, so Samba would let the client write to the old file.
 #[test(Samba, Long)]
 async fn a_file_that_is_opened_again_instead_of_reclaimed_is_a_new_one() {
     let mut scene = Scene::start(Mode::Strict).await;
