@@ -933,7 +933,9 @@ impl Cluster {
         if !self.join_databases(node).await? {
             return Ok(true);
         }
-        let Node { smbd: Some(smbd), clusterd, .. } = &mut self.nodes[node] else { return Ok(true) };
+        let Node { smbd: Some(smbd), clusterd, .. } = &mut self.nodes[node] else {
+            return self.wait_for_sidecar(node).await.map(|()| true);
+        };
         // If we start a new `smbd`, wait until the node has a new incarnation number. Checking `up` is not
         // enough, because the cluster may still count the previous `smbd` as up.
         let wanted = if smbd.is_running() { newest } else { newest + 1 };
@@ -961,6 +963,15 @@ impl Cluster {
             "{} up",
             node_name(node)
         )
+    }
+
+    /// Waits until a node's sidecar listens, unless it has been stopped or paused. The other nodes can elect
+    /// a leader while it is still reading its log.
+    async fn wait_for_sidecar(&mut self, node: usize) -> Result<()> {
+        if self.nodes[node].sidecar.as_ref().is_none_or(ProcessGroup::is_paused) {
+            return Ok(());
+        }
+        until!(self, self.operator(node).await.map(drop), "the sidecar of {}", node_name(node))
     }
 
     /// Restarts every `smbd` that has exited by itself, as a service manager does after a self-fence. Skips

@@ -429,11 +429,12 @@ async fn serve_grpc(
         let server = services(listen::server()).serve_with_incoming_shutdown(incoming, stopped());
         servers.push(spawn_lasting(name, server));
     };
-    serve_socket("grpc-operators", listen::for_operators(&config.node.operator_socket)?, Role::Operator);
     if let Some(path) = &config.node.handle_socket {
         serve_socket("grpc-handles", listen::at_socket("handle_socket", path)?, Role::SmbServer);
         info!(path = %path.display(), "serving SMB servers on this machine at a unix socket");
     }
+    // This comes last, so that a sidecar that answers an operator accepts SMB servers too.
+    serve_socket("grpc-operators", listen::for_operators(&config.node.operator_socket)?, Role::Operator);
     Ok(servers)
 }
 
