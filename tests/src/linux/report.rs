@@ -61,8 +61,9 @@ impl Cause {
             (other.command, &other.file, other.offset) == (request.command, &request.file, request.offset)
                 && (other.is_replay || (!marks_replays && other.offset.is_some()))
         };
+        let is_try_again = TRY_AGAIN.iter().any(|text| error.contains(text));
         let Some(status) = request.status else {
-            return (!later.iter().any(is_repetition)).then_some(Self::NotRepeated);
+            return (is_try_again && !later.iter().any(is_repetition)).then_some(Self::NotRepeated);
         };
         match status {
             _ if request.is_reclaim && request.is_durable && is_refused(request) => Some(Self::Refused),
@@ -77,9 +78,7 @@ impl Cause {
                 Some(Self::CarriedOutTwice)
             }
             _ if !ORDINARY.contains(&status) => Some(Self::Refused),
-            _ if request.command == "SESSION_SETUP" && TRY_AGAIN.iter().any(|text| error.contains(text)) => {
-                Some(Self::NotSent)
-            }
+            _ if request.command == "SESSION_SETUP" && is_try_again => Some(Self::NotSent),
             _ => None,
         }
     }
@@ -275,9 +274,13 @@ mod tests {
     }
 
     fn is_of_kernel(wire: &[&Exchange]) -> bool {
+        is_blamed_on_kernel("EIO", wire)
+    }
+
+    fn is_blamed_on_kernel(error: &str, wire: &[&Exchange]) -> bool {
         let mut step = FailedStep {
             window: SystemTime::UNIX_EPOCH..SystemTime::now(),
-            error: "EIO".to_owned(),
+            error: error.to_owned(),
             cause: None,
         };
         step.find_cause(wire);
@@ -291,6 +294,7 @@ mod tests {
             Exchange { command: "CREATE", is_reclaim: true, ..write(Some(NtStatus::OBJECT_NAME_NOT_FOUND)) };
         assert!(is_of_kernel(&[&in_flight]));
         assert!(!is_of_kernel(&[]));
+        assert!(!is_blamed_on_kernel("ENOTSUP", &[&in_flight]), "a lost request does not cause this error");
         assert!(!is_of_kernel(&[&in_flight, &write(Some(NtStatus::SUCCESS))]));
         assert!(!is_of_kernel(&[&in_flight, &refused]));
         assert!(!is_of_kernel(&[&write(Some(NtStatus::FILE_CLOSED)), &in_flight]));
