@@ -406,7 +406,7 @@ fn serve(mut stream: UnixStream, Recorder { page, stores }: &Recorder) {
                 // At a reclaim, the shim checks that the file has had no unannounced changes. Make that check
                 // always pass, by replying that changes to the file have been announced with no end time.
                 Request::StoreOpen { intent: shim_protocol::Intent::Claim, .. } => Reply::Claimed {
-                    known: Some(FileState { changing_until_ns: i64::MAX, ..FileState::default() }),
+                    known: Some(FileState { is_changing: true, ..FileState::default() }),
                     deletes_file: false,
                     has_marked_file: false,
                 },

@@ -1289,6 +1289,13 @@ impl Cluster {
         Ok(answer.into_inner().failovers.into_iter().next())
     }
 
+    /// Waits until a node knows no open whose file is being changed.
+    pub async fn wait_until_at_rest(&mut self, node: usize) -> Result<()> {
+        let is_changing = |open: &Open| open.description.file_state.is_some_and(|known| known.is_changing);
+        self.catch_up(node).await?;
+        until!(self, !self.opens(node).await?.iter().any(is_changing), "the reports of all changes")
+    }
+
     /// All opens, as a node's sidecar knows them.
     pub async fn opens(&self, node: usize) -> Result<Vec<Open>> {
         let listing = async {

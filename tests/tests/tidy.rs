@@ -142,7 +142,7 @@ fn code_contains_no_words_that_are_forbidden_there() {
 }
 
 /// Each crate, with the workspace crates that it may depend on. `None` allows any dependency.
-const LAYERS: [(&str, Option<&[&str]>); 23] = [
+const LAYERS: [(&str, Option<&[&str]>); 24] = [
     ("statedb", Some(&[])),
     ("tests/raft-model", Some(&[])),
     ("tests/record-model", Some(&[])),
@@ -152,7 +152,8 @@ const LAYERS: [(&str, Option<&[&str]>); 23] = [
     ("tests/wait", Some(&[])),
     ("samba/shim-protocol", Some(&[])),
     // The shim runs inside smbd, so its dependencies are kept to a minimum.
-    ("samba/shim", Some(&["shim-protocol"])),
+    ("samba/durability", Some(&["shim-protocol"])),
+    ("samba/shim", Some(&["durability", "shim-protocol"])),
     ("samba", Some(&["shim-protocol", "statedb"])),
     ("proto", Some(&["statedb"])),
     ("tests/fuzz", Some(&["shim-protocol", "proto", "samba", "statedb"])),
@@ -195,7 +196,10 @@ fn crates_depend_on_each_other_in_one_direction() {
     let workspace: toml::Table = manifest("").parse().unwrap();
     let members = workspace["workspace"]["members"].as_array().unwrap();
     assert!(members.iter().all(|member| LAYERS.iter().any(|(path, _)| member.as_str() == Some(path))));
-    assert_eq!(dependencies(&manifest("samba/shim")), ["libc", "shim-protocol"].map(str::to_owned).into());
+    assert_eq!(
+        dependencies(&manifest("samba/shim")),
+        ["durability", "libc", "shim-protocol"].map(str::to_owned).into()
+    );
     assert_eq!(wrong_layers("[dependencies]\nnode.workspace = true", &["proto"]), ["node"]);
 }
 

@@ -29,7 +29,9 @@ message_fields!(Owner = pb::Owner);
 messages! {
     FileKey = pb::FileKey { device, inode, extid }
     FileStamp = pb::FileStamp { size, write_time_ns, change_time_ns }
-    FileState = pb::FileState { synced, changing_until_ns, is_dirty, is_stale, is_relaxed, root_device }
+    FileState = pb::FileState {
+        synced, is_changing, unchanged_until_ns, born_ns, is_dirty, is_stale, is_relaxed, root_device
+    }
     AppInstanceVersion = pb::AppInstanceVersion { high, low }
     ByteRangeLock = pb::ByteRangeLock { offset, length, exclusive }
     Lease = pb::Lease { key, state, epoch, version }

@@ -33,7 +33,7 @@ messages! {
     BeginCreate = pb::BeginCreate { name, create_guid, directory, file_exists }
     LocksChange = pb::LocksChange { released, taken, lock_sequence_array; open = durable_file_id }
     Reclaim = pb::Reclaim { durable_file_id, create_guid }
-    FileChanging = pb::FileChanging { file, opens, until_ns, changes_data, is_dirty }
-    FileSynced = pb::FileSynced { file, opens, until_ns, synced }
+    FileChanging = pb::FileChanging { file, opens, changes_data, is_dirty }
+    FileSynced = pb::FileSynced { file, opens, is_changing, unchanged_until_ns, synced }
     Update = pb::Update { opens, replaces, locks }
 }

@@ -19,10 +19,13 @@ pub struct FileStamp {
 pub struct FileState {
     /// The file's size and timestamps as of the latest version that is known to be on stable storage.
     pub synced: FileStamp,
-    /// `smbd` announces changes to the file in advance, and each announcement is valid until a given time.
-    /// This field holds that time. It is 0 if no change has been announced since the sync that `synced`
-    /// describes.
-    pub changing_until_ns: i64,
+    /// Whether a change was announced that no report has ended. The file may then differ from `synced`.
+    pub is_changing: bool,
+    /// On CephFS, the time of day at which the file was last seen to match `synced`. Otherwise 0.
+    pub unchanged_until_ns: i64,
+    /// The file's birth time, which tells it from a later file with the same inode number. 0 if it is
+    /// unknown.
+    pub born_ns: i64,
     /// Whether the client may have seen changes that are not on stable storage.
     pub is_dirty: bool,
     /// The device of the share's root, as in Samba's file ids. 0 if it is unknown.

@@ -8,7 +8,9 @@ use crate::{
 
 const FILE_STATE: FileState = FileState {
     synced: FileStamp { size: 1, write_time_ns: -2, change_time_ns: 3 },
-    changing_until_ns: 4,
+    is_changing: true,
+    unchanged_until_ns: 4,
+    born_ns: 6,
     is_dirty: true,
     root_device: 5,
 };
@@ -63,14 +65,6 @@ pub fn requests() -> Vec<Request> {
                 has_marked_file: false,
             },
         },
-        Request::Changing {
-            file: [7; 24],
-            opens: vec![9, 10],
-            until_ns: -1,
-            changes_data: true,
-            is_dirty: false,
-        },
-        Request::Synced { file: [7; 24], opens: Vec::new(), until_ns: 8, synced: FILE_STATE.synced },
         Request::ReclaimRefused { open: 9, tree_id: 7, refusal: Refusal::NotTriedReadOnly },
         Request::Crash { pid: 4711 },
         Request::AwaitWrites { file: [7; 24] },
@@ -84,7 +78,7 @@ pub fn requests() -> Vec<Request> {
                 ends_with_process: true,
             },
         },
-        Request::CatchUp { open: 9 },
+        Request::CatchUp { open: 9, handle: Some(HandleState::default()) },
         Request::Mirror { database: Database::Leases, key: vec![1; 32], stored: vec![2; 40] },
         Request::Unreported { database: Database::Locking, key: vec![1; 24] },
         Request::Records { records: Vec::new() },
@@ -94,7 +88,27 @@ pub fn requests() -> Vec<Request> {
     ]
     .into_iter()
     .chain(before_a_create())
+    .chain(about_changes())
     .collect()
+}
+
+fn about_changes() -> [Request; 2] {
+    [
+        Request::Changing {
+            file: [7; 24],
+            opens: vec![9, 10],
+            is_repeated: true,
+            changes_data: true,
+            is_dirty: false,
+        },
+        Request::Synced {
+            file: [7; 24],
+            opens: Vec::new(),
+            is_changing: true,
+            unchanged_until_ns: 8,
+            synced: FILE_STATE.synced,
+        },
+    ]
 }
 
 fn before_a_create() -> [Request; 6] {

@@ -46,7 +46,7 @@ use crate::file::{
 use crate::tdb::{Database, TdbError};
 
 /// The version of this protocol, checked in [`Request::Hello`].
-pub const PROTOCOL: u16 = 13;
+pub const PROTOCOL: u16 = 14;
 
 /// A wildcard file key that no real file has. While at least one file is waiting to be deleted, the sidecar
 /// also marks this key as due for deletion in the shared page. By looking up this key, `smbd` can tell
@@ -279,6 +279,8 @@ pub enum Request {
     CatchUp {
         /// The open.
         open: u32,
+        /// The new state of the handle, if the client has set any. It does not mark the file for deletion.
+        handle: Option<HandleState>,
     },
     /// Announces that `smbd` is about to change a file that the sidecar tracks. `smbd` makes the changes
     /// regardless of the reply. After any reply other than [`Reply::Proceed`], it syncs each change before
@@ -288,22 +290,24 @@ pub enum Request {
         file: [u8; 24],
         /// The durable opens of the file in this process.
         opens: Vec<u32>,
-        /// The time at which this announcement expires, by the file system's clock. To change the file after
-        /// that time, the process must send another `Changing` request.
-        until_ns: i64,
+        /// Whether the process has announced this before. It repeats an announcement before each change of a
+        /// file that has other opens, and the sidecar commits it only if one of them is new.
+        is_repeated: bool,
         /// Whether the changes affect the file's data, and not only its metadata.
         changes_data: bool,
         /// Whether the process acknowledges changes before they are on stable storage.
         is_dirty: bool,
     },
-    /// Reports that all changes of a file by this process are on stable storage.
+    /// Reports that all changes that this process has acknowledged for a file are on stable storage.
     Synced {
         /// The key of the file in `locking.tdb`.
         file: [u8; 24],
         /// The durable opens of the file in this process.
         opens: Vec<u32>,
-        /// The `until_ns` of the process's last [`Request::Changing`] for this file.
-        until_ns: i64,
+        /// Whether the process goes on changing the file without a new [`Request::Changing`].
+        is_changing: bool,
+        /// See [`FileState::unchanged_until_ns`].
+        unchanged_until_ns: i64,
         /// The file's size and timestamps as they are on stable storage.
         synced: FileStamp,
     },
@@ -669,15 +673,15 @@ messages!(Request {
     0x0B => Locks { key, released, taken },
     0x0C => StoreOpen { open, intent, value, tree_id, deletes_file, has_created, file_state, groups },
     0x0E => Handle { open, state },
-    0x0F => Changing { file, opens, until_ns, changes_data, is_dirty },
-    0x10 => Synced { file, opens, until_ns, synced },
+    0x0F => Changing { file, opens, is_repeated, changes_data, is_dirty },
+    0x10 => Synced { file, opens, is_changing, unchanged_until_ns, synced },
     0x12 => ReclaimRefused { open, tree_id, refusal },
     0x13 => Opening { file, path, may_write },
     0x14 => NextDeletion,
     0x15 => Deleted { file, result, status },
     0x16 => Rehearse { port, result },
     0x17 => NotGranted { tree_id },
-    0x18 => CatchUp { open },
+    0x18 => CatchUp { open, handle },
     0x19 => UsesStorage { share, is_home, session },
     0x1A => AwaitWrites { file },
     0x1B => OpenNotFound { open },
@@ -845,7 +849,7 @@ fields!(structures:
     RecordKey { database, key }
     Record { database, key, value }
     FileStamp { size, write_time_ns, change_time_ns }
-    FileState { synced, changing_until_ns, is_dirty, root_device }
+    FileState { synced, is_changing, unchanged_until_ns, born_ns, is_dirty, root_device }
     HandleState { position, allocation_size, is_write_time_sticky, has_marked_file }
     Create { name, client_guid, create_guid, directory, uid, file, lease, announces }
     Deletion { share, directory, path, file, state, owner, uid, groups }

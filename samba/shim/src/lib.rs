@@ -33,7 +33,7 @@
 //! The library does not decode Samba's records. It knows only three things about them: their keys, the length
 //! of CTDB's header, and the position of the open's id within a byte-range lock. The library keeps no
 //! records, and links only libc. It starts a self-fence thread in each process that serves clients. It also
-//! starts a thread for each sync that does not run in Samba's thread pool. None of these threads uses a
+//! starts a thread for each sync, and for each look at its files. None of these threads uses a
 //! database. The library does not interpose `tdb_append`, `tdb_wipe_all` or transactions, because Samba does
 //! not use them on the databases that the library watches.
 //!

@@ -24,14 +24,15 @@
 //! | `rehearsal` | dry runs of a tree connect and of a reclaim |
 //! | `impersonation` | connections to shares without a client, for deletions and rehearsals |
 //! | `groups` | the user's groups, which are replicated with an open |
-//! | `durability` | `strict` and `relaxed`: when a change is announced, synced and reported |
+//! | `driver` | feeds the state machine of the crate `durability`, and carries out its actions |
+//! | `pending`, `output` | responses that wait for a sync, and the output that is held behind them |
 //! | `closed_files` | the sync of a changed file that is closed |
-//! | `files` | the files with durable opens in this process |
-//! | `sync` | syncs of files and directories |
+//! | `files` | the files that this process has open |
+//! | `sync`, `task` | syncs of files and directories, and the threads that run them |
 //! | `unsynced` | which files of this machine have changes that are not synced |
-//! | `stamp` | the state of a file, and its comparison |
-//! | `unchanged` | up to when a file on CephFS is known not to have changed |
-//! | `storage_clock` | the clock that gives files their times |
+//! | `stamp` | the state of a file |
+//! | `files_at_rest` | reports of what other programs do to a file with durable opens |
+//! | `evictions` | the times that CephFS gives a file when it evicts a client |
 //! | `storage_session` | the CephFS sessions that the storage fence has to evict |
 //! | `dead_mount` | errors that wait for a failover |
 //! | `other_mounts` | file ids that do not wait for the mounts of other shares |
@@ -46,8 +47,10 @@ mod create_contexts;
 mod create_file;
 mod dead_mount;
 mod deletion;
-mod durability;
+mod driver;
+mod evictions;
 mod files;
+mod files_at_rest;
 mod groups;
 mod impersonation;
 mod interfaces;
@@ -56,7 +59,9 @@ mod locks;
 mod moved_file;
 mod negotiate;
 mod other_mounts;
+mod output;
 mod own_opens;
+mod pending;
 mod persistent_locks;
 mod reclaim;
 mod rehearsal;
@@ -65,11 +70,10 @@ mod response;
 mod stale_leases;
 mod stamp;
 mod sticky_time;
-mod storage_clock;
 mod storage_session;
 mod sync;
+mod task;
 mod tree_connect;
-mod unchanged;
 mod unsynced;
 mod wanted;
 mod without_module;
@@ -81,9 +85,9 @@ use std::ptr;
 use std::sync::{Once, OnceLock};
 
 pub(crate) use self::create_file::{
-    NewOpen, deferrable, groups_of_new_open, has_changed_nothing, is_opening, new_open, sync_new_open_during,
-    withhold_durability,
+    NewOpen, deferrable, groups_of_new_open, has_changed_nothing, is_opening, new_open, withhold_durability,
 };
+pub(crate) use self::driver::note_break;
 pub(crate) use self::files::{Postponable, closes_only_open, may_postpone};
 pub(crate) use self::locks::hold_back_locks;
 pub(crate) use self::own_opens::own_opens;
@@ -112,7 +116,6 @@ pub(crate) fn start() {
     START.call_once(|| {
         if instance::current().is_some() && version::known().is_some() {
             unsynced::start();
-            storage_clock::start();
             deletion::start();
         }
     });
@@ -171,6 +174,7 @@ fn table() -> Option<Table> {
     table.set("close", &[create_file::close as _])?;
     table.set("durable_reconnect", &[reclaim::durable_reconnect as _])?;
     table.set("fstat", &[response::fstat as _])?;
+    table.set("sendfile", &[output::sendfile as _])?;
     table.set("fget_dos_attributes", &[reclaim::fget_dos_attributes as _])?;
     table.set("chdir", &[dead_mount::chdir as _])?;
     table.set("file_id_create", &[other_mounts::file_id_create as _])?;

@@ -539,7 +539,7 @@ fn instead_of(
     keeping_errno(|| {
         let reply = match copy_of(key).and_then(request).ok_or(TdbError::Oom).and_then(relevant_change) {
             Ok(Some(request @ Request::StoreOpen { open, intent: Intent::New, .. })) => {
-                protect_new_open(open, key, request)
+                deferred::grant(open, request, records_of_new_open(), module::deferrable())
             }
             Ok(Some(request)) => connection::ask(&request),
             Ok(None) => return None,
@@ -578,18 +578,6 @@ fn instead_of(
         refuse(database, error);
         Some(FAILED)
     })
-}
-
-/// Asks the cluster to commit a new durable open, and syncs the open's file at the same time. If the sync
-/// fails, this removes the open from the cluster again, and the client gets a non-durable handle.
-fn protect_new_open(open: u32, key: &[u8], request: Request) -> Option<Reply> {
-    let grant = || deferred::grant(open, request, records_of_new_open(), module::deferrable());
-    let (reply, synced) = module::sync_new_open_during(grant);
-    if reply == Some(Reply::Proceed) && synced.is_err() {
-        connection::ask(&Request::Delete { database: Database::OpenGlobal, key: key.to_vec() })?;
-        return Some(Reply::NotDurable);
-    }
-    reply
 }
 
 /// Makes the current libtdb call fail, or ends the process if it is too late for that.

@@ -1,8 +1,8 @@
 //! Tracks the state of each open's file, so that a reclaim fails if the file's data was lost or changed.
 //!
 //! An SMB server announces that it is about to change a file ([`FileChanging`]), and reports when the changes
-//! are on stable storage ([`FileSynced`]). One announcement covers all changes up to a given time, so a WRITE
-//! needs no log entry of its own. At a reclaim, the SMB server compares the file with the recorded
+//! are on stable storage ([`FileSynced`]). In between, the file is *being changed*, however long that takes,
+//! so a WRITE needs no log entry of its own. At a reclaim, the SMB server compares the file with the recorded
 //! [`FileState`].
 //!
 //! All times are those of the file system, in nanoseconds since 1970. They are never compared with cluster
@@ -21,15 +21,19 @@ pub struct FileStamp {
     pub change_time_ns: i64,
 }
 
-/// The state of an open's file, as far as the open's client knows it. It consists of the last state that was
-/// synced to stable storage, and of the changes that were announced since.
+/// The state of an open's file, as far as the open's client knows it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileState {
     /// The newest state that is known to be on stable storage.
     pub synced: FileStamp,
-    /// An SMB server has announced that it may change the file until this time. 0 if no change was announced
-    /// since `synced`.
-    pub changing_until_ns: i64,
+    /// Whether a change was announced that no report has ended. The file may then differ from `synced`.
+    pub is_changing: bool,
+    /// On storage that raises a file's times when it evicts a client, the time at which the file was last
+    /// seen to match `synced`. Otherwise 0.
+    pub unchanged_until_ns: i64,
+    /// The file's birth time, which tells it from a later file with the same inode number. 0 if it is
+    /// unknown.
+    pub born_ns: i64,
     /// Whether the client has received acknowledgements for changes that are not on stable storage.
     pub is_dirty: bool,
     /// Whether another client has changed the data while this open's client still caches reads.
@@ -50,25 +54,23 @@ pub struct FileChanging {
     pub file: FileKey,
     /// The opens of the file that this process serves. There may be none.
     pub opens: Vec<DurableFileId>,
-    /// The time at which this announcement expires. To change the file after that time, the process must send
-    /// a new announcement.
-    pub until_ns: i64,
     /// Whether the change affects the file's contents, and not only its metadata.
     pub changes_data: bool,
     /// Whether the process acknowledges changes before they are on stable storage.
     pub is_dirty: bool,
 }
 
-/// All changes that a process has made to a file are on stable storage.
+/// All changes that a process has acknowledged for a file are on stable storage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileSynced {
     /// The file.
     pub file: FileKey,
     /// The opens of the file that this process serves.
     pub opens: Vec<DurableFileId>,
-    /// The expiry time of the last `FileChanging` announcement that this process sent. This `FileSynced`
-    /// report ends that announcement. Any announcement with a later expiry time remains in effect.
-    pub until_ns: i64,
+    /// Whether the process goes on changing the file without a new announcement.
+    pub is_changing: bool,
+    /// See [`FileState::unchanged_until_ns`].
+    pub unchanged_until_ns: i64,
     /// The size and times of the file after the sync.
     pub synced: FileStamp,
 }

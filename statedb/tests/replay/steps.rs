@@ -159,11 +159,11 @@ fn request() -> impl Strategy<Value = Request> {
         1 => open().prop_map(|open| Request::Unprotect { open, reason: CloseReason::TooLarge }),
         3 => (file(), open(), any::<(bool, bool)>()).prop_map(|(file, open, (changes_data, is_dirty))| {
             let opens = vec![open];
-            Request::FileChanging(FileChanging { file, opens, until_ns: 1, changes_data, is_dirty })
+            Request::FileChanging(FileChanging { file, opens, changes_data, is_dirty })
         }),
         2 => (file(), open()).prop_map(|(file, open)| {
             let synced = FileStamp::default();
-            Request::FileSynced(FileSynced { file, opens: vec![open], until_ns: 1, synced })
+            Request::FileSynced(FileSynced { file, opens: vec![open], is_changing: false, unchanged_until_ns: 0, synced })
         }),
         4 => open().prop_map(Request::Close),
         2 => share().prop_map(Request::ServeShare),

@@ -83,14 +83,14 @@ pub(crate) fn request(
         "file-changing" => Request::FileChanging(FileChanging {
             file: files.key(&args.required("file", text)?),
             opens: args.take("open", open_id)?.into_iter().collect(),
-            until_ns: 1,
             changes_data: args.has("data"),
             is_dirty: args.has("dirty"),
         }),
         "file-synced" => Request::FileSynced(FileSynced {
             file: files.key(&args.required("file", text)?),
             opens: vec![open(args)?],
-            until_ns: 1,
+            is_changing: false,
+            unchanged_until_ns: 0,
             synced: FileStamp::default(),
         }),
         "serve-share" => Request::ServeShare(args.required("share", share_name)?),

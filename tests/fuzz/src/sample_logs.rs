@@ -70,12 +70,17 @@ fn changes() -> Log {
     let lock = ByteRangeLock { offset: 10, length: 20, exclusive: true };
     log.ask(1, Request::Update(LocksChange::between(open, [], [lock]).into()));
     let file = REPORT;
-    let until_ns = 5;
-    let changing = FileChanging { file, opens: vec![open], until_ns, changes_data: true, is_dirty: true };
+    let changing = FileChanging { file, opens: vec![open], changes_data: true, is_dirty: true };
     log.ask(1, Request::FileChanging(changing));
     log.ask(
         1,
-        Request::FileSynced(FileSynced { file, opens: vec![open], until_ns, synced: FileStamp::default() }),
+        Request::FileSynced(FileSynced {
+            file,
+            opens: vec![open],
+            is_changing: false,
+            unchanged_until_ns: 0,
+            synced: FileStamp::default(),
+        }),
     );
     log.ask(
         1,

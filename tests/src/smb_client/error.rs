@@ -116,6 +116,8 @@ statuses! {
     LOGON_FAILURE = 0xC000_006D;
     /// The client tried to unlock a range that it has not locked through this open.
     RANGE_NOT_LOCKED = 0xC000_007E;
+    /// The storage is full.
+    DISK_FULL = 0xC000_007F;
     /// The server has too few resources.
     INSUFFICIENT_RESOURCES = 0xC000_009A;
     /// Unexpected I/O error on the server.

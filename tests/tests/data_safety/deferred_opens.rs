@@ -248,6 +248,7 @@ async fn another_client_may_set_attributes_before_the_commit() {
         open.flush().await.unwrap();
         opens.push((client, open));
     }
+    scene.wait_for_reports().await;
 
     scene.fail([]).await;
 

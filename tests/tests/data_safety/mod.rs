@@ -7,10 +7,12 @@
 mod deferred_opens;
 mod deletions;
 mod devices;
+mod held_responses;
 mod power_cut;
 mod refused_reclaims;
 mod relaxed;
 pub(crate) mod scene;
+pub(crate) mod slow_changes;
 mod stale_caches;
 mod syncs;
 mod write_time;

@@ -54,6 +54,10 @@ enum Change {
     /// A durable open reads what an ordinary open has written.
     ReadOthersWrite,
     ReadOthersWriteAndCommitTimes,
+    /// A client asks for no durable handle, as macOS 12 does, and keeps the file open.
+    WriteWithoutDurableHandle,
+    ExtendWithoutDurableHandle,
+    CreateWithoutDurableHandle,
     /// A Linux client makes the following changes through non-durable opens, and closes those opens
     /// immediately.
     DeleteAsLinux,
@@ -62,7 +66,7 @@ enum Change {
 }
 
 impl Change {
-    const ALL: [Self; 24] = [
+    const ALL: [Self; 27] = [
         Self::Append,
         Self::WriteInPlace,
         Self::WriteWithoutAio,
@@ -84,6 +88,9 @@ impl Change {
         Self::WriteStream,
         Self::ReadOthersWrite,
         Self::ReadOthersWriteAndCommitTimes,
+        Self::WriteWithoutDurableHandle,
+        Self::ExtendWithoutDurableHandle,
+        Self::CreateWithoutDurableHandle,
         Self::DeleteAsLinux,
         Self::RenameAsLinux,
         Self::RenameDirectoryAsLinux,
@@ -100,16 +107,12 @@ impl Change {
         }
     }
 
-    fn must_survive(self) -> bool {
-        !matches!(self, Self::WriteStream | Self::ReadOthersWrite | Self::ReadOthersWriteAndCommitTimes)
-    }
-
     fn commits_times(self) -> bool {
         matches!(self, Self::WriteAndCommitTimes | Self::ReadOthersWriteAndCommitTimes)
     }
 
     /// Makes the change. Returns the client's durable open together with the file's current path. Returns
-    /// `None` if that open has been closed.
+    /// `None` if there is no such open.
     async fn make(self, client: &Visitor, dir: &Path) -> Option<(Opened, &'static str)> {
         let mut path = FILE;
         let open = match self {
@@ -139,22 +142,29 @@ impl Change {
                     .unwrap();
                 client.durable(reading(FILE)).await
             }
-            Self::DeleteAsLinux | Self::RenameAsLinux => {
-                client.tree.create(CreateRequest::new(FILE)).await.unwrap()
-            }
+            Self::CreateWithoutDurableHandle => client.tree.create(CreateRequest::new("new")).await.unwrap(),
+            Self::DeleteAsLinux
+            | Self::RenameAsLinux
+            | Self::WriteWithoutDurableHandle
+            | Self::ExtendWithoutDurableHandle => client.tree.create(CreateRequest::new(FILE)).await.unwrap(),
             Self::RenameDirectoryAsLinux => client.tree.create(directory("directory")).await.unwrap(),
             _ => client.open(FILE).await,
         };
         let write = async |offset| open.write_pipelined(offset, &vec![2; LEN], WRITE_LEN, 8).await.unwrap();
         match self {
             Self::Append => write(LEN as u64).await,
-            Self::WriteInPlace | Self::WriteWithoutAio | Self::WriteAndCommitTimes => write(0).await,
+            Self::WriteInPlace
+            | Self::WriteWithoutAio
+            | Self::WriteAndCommitTimes
+            | Self::WriteWithoutDurableHandle => write(0).await,
             Self::FlushWithoutStrictSync => {
                 write(0).await;
                 open.flush().await.unwrap();
             }
             Self::TruncateWithSyncAlways => open.set_end_of_file(WRITE_LEN as u64).await.unwrap(),
-            Self::Extend => open.set_end_of_file(2 * LEN as u64).await.unwrap(),
+            Self::Extend | Self::ExtendWithoutDurableHandle => {
+                open.set_end_of_file(2 * LEN as u64).await.unwrap()
+            }
             Self::Allocate => open.set_allocation_size(ALLOCATION).await.unwrap(),
             Self::Zero => {
                 open.set_sparse().await.unwrap();
@@ -181,12 +191,15 @@ impl Change {
             Self::ReadOthersWrite | Self::ReadOthersWriteAndCommitTimes => {
                 assert!(open.read(0, 100).await.unwrap().starts_with(NEW));
             }
-            Self::Create | Self::CreateInNewDirectory | Self::Overwrite => {}
+            Self::Create
+            | Self::CreateInNewDirectory
+            | Self::CreateWithoutDurableHandle
+            | Self::Overwrite => {}
         }
         if self.commits_times() {
             File::create(dir.join("of another program")).unwrap().sync_all().unwrap();
         }
-        Some((open, path))
+        open.is_durable().then_some((open, path))
     }
 }
 
@@ -249,7 +262,7 @@ struct Outcome {
     file_system: FileSystem,
     /// Whether the files are as they were when the change was acknowledged.
     is_kept: bool,
-    /// Whether the client reclaimed its handle, or `None` if the handle was closed before the power cut.
+    /// Whether the client reclaimed its handle, or `None` if it had no durable handle.
     is_reclaimed: Option<bool>,
 }
 
@@ -259,8 +272,7 @@ impl Outcome {
     }
 
     fn breaks_strict_durability(&self) -> bool {
-        let has_lost_something = !self.is_kept || self.is_reclaimed == Some(false);
-        self.is_silent_loss() || (self.change.must_survive() && has_lost_something)
+        !self.is_kept || self.is_reclaimed == Some(false)
     }
 }
 
@@ -331,8 +343,8 @@ async fn with_relaxed_durability_no_handle_comes_back_without_its_changes() {
 }
 
 /// The control for the power-cut tests. It also shows that the simulated power cut really loses every kind of
-/// change that is not synced.
-#[test(Samba, VfsModules, Ext4, Xfs)]
+/// change that is not synced. On a busy machine, the kernel's writeback would come before the power cut.
+#[test(Samba, VfsModules, Ext4, Xfs, Alone)]
 async fn without_holdfast_a_power_cut_takes_each_change_and_the_reclaim_is_refused() {
     // Plain Samba compares only metadata, so it may grant the reclaim if the times reached the disk but the
     // data did not.

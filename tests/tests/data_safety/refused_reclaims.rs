@@ -45,6 +45,7 @@ async fn only_reclaims_that_samba_has_granted_are_reported_as_reclaimed() {
                 if path == "forbidden" { forbidden(&scene, &client).await } else { client.open(path).await };
             opens.push((client, open));
         }
+        scene.come_to_rest().await;
 
         scene.fail(opens.iter().map(|(client, _)| client)).await;
         for (client, _) in &mut opens {

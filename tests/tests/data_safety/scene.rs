@@ -1,6 +1,8 @@
 //! Provides one interface for two kinds of server: a cluster with Holdfast, and a single `smbd` without
 //! Holdfast.
 
+use std::os::unix::fs::MetadataExt;
+
 use serde_json::Value;
 use statedb::{ClusterVersion, DurableFileId};
 
@@ -106,6 +108,24 @@ impl Scene {
             self.cluster.kill(self.node).unwrap();
             self.node = self.cluster.next_file_server(self.node);
         }
+    }
+
+    /// Waits until all changes are reported, so that a later change by a local program is noticed.
+    pub(crate) async fn come_to_rest(&mut self) {
+        if self.mode != Mode::Plain {
+            self.cluster.wait_until_at_rest(self.node).await.unwrap();
+        }
+    }
+
+    /// Waits until the cluster knows each open file as it is, also after a change by another program.
+    pub(crate) async fn wait_for_reports(&self) {
+        let is_reported = |open: &statedb::Open| {
+            let file = self.path(&open.description.path).metadata().unwrap();
+            let known = open.description.file_state.unwrap();
+            known.synced.change_time_ns == file.ctime() * 1_000_000_000 + file.ctime_nsec()
+                && !known.is_changing
+        };
+        wait::until!(self.cluster.opens(self.node).await.unwrap().iter().all(is_reported), "the reports");
     }
 
     /// Like [`Self::fail`], but the volumes also lose their unsynced changes.

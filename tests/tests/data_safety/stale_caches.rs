@@ -5,6 +5,8 @@ use std::{
     os::unix::fs::{FileExt, symlink},
 };
 
+use std::process::Command;
+
 use crate::data_safety::scene::{Mode, NEW, OLD, Scene, Visitor, assert_none, close_reason, sharing};
 use crate::prelude::*;
 
@@ -198,6 +200,7 @@ async fn a_change_by_a_program_on_the_server_costs_the_handle() {
             opens.push(read_and_written(&client, name).await);
         }
         let untouched = read_and_written(&client, "untouched").await;
+        scene.come_to_rest().await;
 
         scene.fail([&client]).await;
         let client = scene.again(&client).await;
@@ -208,6 +211,48 @@ async fn a_change_by_a_program_on_the_server_costs_the_handle() {
         assert_all_refused(&scene, &client, opens.as_flattened()).await;
         for open in untouched {
             client.reclaim(&open).await.unwrap();
+        }
+    }
+}
+
+/// Plain Samba notes the state of a file when it loses the client, so nothing that has happened before costs
+/// a handle. A node that dies cannot do that, so it must have reported the file by then.
+#[test(Samba, Ci)]
+async fn what_happens_to_a_file_while_its_owner_lives_costs_no_handle() {
+    let touches =
+        ["chown --reference=\"$0\"", "chmod a+rw", "touch", "touch -m -d yesterday", "truncate -s +1"];
+    for (mode, node_dies) in [(Mode::Plain, false), (Mode::Strict, false), (Mode::Relaxed, true)] {
+        let mut scene = Scene::start(mode).await;
+        let client = scene.client().await;
+        let mut opens = Vec::new();
+        for number in 0..touches.len() {
+            opens.push(read_and_written(&client, &number.to_string()).await);
+        }
+        scene.come_to_rest().await;
+
+        for (touch, open) in
+            touches.iter().zip(&opens).flat_map(|(touch, opens)| opens.iter().map(move |it| (touch, it)))
+        {
+            let script = format!(r#"{touch} "$0""#);
+            assert!(
+                Command::new("sh")
+                    .args(["-c", &script])
+                    .arg(scene.path(open.path()))
+                    .status()
+                    .unwrap()
+                    .success()
+            );
+        }
+        if node_dies {
+            scene.wait_for_reports().await;
+            scene.fail([&client]).await;
+        } else {
+            scene.smbd().lose_client(client.tree.session()).await.unwrap();
+        }
+
+        let client = scene.again(&client).await;
+        for open in opens.as_flattened() {
+            client.reclaim(open).await.unwrap_or_else(|status| panic!("{mode:?}, {}: {status}", open.path()));
         }
     }
 }
@@ -226,6 +271,7 @@ async fn a_file_that_has_gone_back_to_an_older_state_costs_the_handle() {
         client.write("changed before its open", NEW).await;
         let changed = client.open("changed before its open").await;
         let untouched = client.open("untouched").await;
+        scene.come_to_rest().await;
 
         scene.fail([&client]).await;
         scene.cluster.volume(SHARE).roll_back(&snapshot).unwrap();

@@ -6,7 +6,7 @@ use crate::data_safety::scene::{LONG_AGO, Mode, NEW, OLD, Scene, Visitor, readin
 use crate::prelude::*;
 
 #[test(Samba, Ext4, Long)]
-async fn a_sync_that_fails_is_an_error_for_the_client() {
+async fn a_sync_that_fails_is_never_answered_with_success() {
     // A file system becomes unusable after its first I/O error, so each request gets its own file system.
     let requests = ["write", "extend", "rename"];
     for mode in [Mode::Plain, Mode::Strict] {
@@ -24,19 +24,21 @@ async fn a_sync_that_fails_is_an_error_for_the_client() {
                 "extend" => open.set_end_of_file(1 << 20).await,
                 _ => open.rename("renamed", false).await,
             };
-            // Only the WRITE may return an error. The other two requests must report success, because the
-            // file's size or name has already changed when the sync fails. For them, the next FLUSH reports
-            // the sync error.
-            assert_eq!(answer.is_err(), (mode, request) == (Mode::Strict, "write"), "{mode:?}, {request}");
-            if mode == Mode::Strict {
-                let error = answer.and(open.flush().await).unwrap_err();
-                assert!(error.status().is_some(), "{request}: {error}");
-                scene.cluster.catch_up(0).await.unwrap();
-                let opens = scene.cluster.opens(0).await.unwrap();
-                let known = opens.iter().find(|known| known.description.share.as_str() == request).unwrap();
-                assert!(known.description.is_dirty(), "{request}");
+            if mode == Mode::Plain {
+                answer.expect(request);
+                continue;
             }
-            client.tree.session().echo().await.unwrap();
+            // An error would tell the client that the size or the name is unchanged, so only a WRITE gets
+            // one.
+            match answer.unwrap_err() {
+                SmbError::Refused { .. } if request == "write" => client.tree.session().echo().await.unwrap(),
+                SmbError::Disconnected { .. } if request != "write" => {}
+                other => panic!("{request}: {other}"),
+            }
+            scene.cluster.catch_up(0).await.unwrap();
+            let opens = scene.cluster.opens(0).await.unwrap();
+            let mut known = opens.iter().filter(|known| known.description.share.as_str() == request);
+            assert!(known.all(|known| known.description.is_dirty()), "{request}");
         }
     }
 }
@@ -86,16 +88,20 @@ fn slow_syncs(delay: Duration) -> Preload {
 async fn each_request_syncs_its_file_and_the_directories_that_it_has_changed() {
     const WRITES: usize = 32;
     const CONCURRENT_SYNCS: usize = 8;
-    // This library blocks each sync of a file `NAME` for as long as the file `NAME.hold` exists.
+    // This library blocks each sync of a file `NAME` for as long as the file `NAME.hold` exists. It does not
+    // log the syncs for which no client waits, because they depend on timing.
     let logging = Preload::compile(
         r#"#include <stdio.h>
         #include <string.h>
+        #include <sys/prctl.h>
         #include <sys/syscall.h>
         #include <unistd.h>
         int fsync(int fd) {
-            char link[32], path[4096] = "";
+            char link[32], path[4096] = "", thread[16] = "";
             sprintf(link, "/proc/self/fd/%d", fd);
-            if (readlink(link, path, sizeof path - 8) > 0) dprintf(2, "fsync %s\n", path);
+            prctl(PR_GET_NAME, thread);
+            int is_awaited = strcmp(thread, "background-sync") != 0;
+            if (readlink(link, path, sizeof path - 8) > 0 && is_awaited) dprintf(2, "fsync %s\n", path);
             strcat(path, ".hold");
             while (access(path, F_OK) == 0) usleep(1000);
             if (syscall(SYS_gettid) != getpid()) usleep(200000);
@@ -150,6 +156,12 @@ async fn each_request_syncs_its_file_and_the_directories_that_it_has_changed() {
     assert_eq!(syncs(), [of_file + 3, 2, 1], "times");
     open.close().await.unwrap();
     assert_eq!(syncs(), [of_file + 3, 2, 1], "CLOSE");
+
+    // Samba sets the write time when it closes a written file. Nobody has to wait for that change.
+    client.write(r"to\file", NEW).await;
+    fs::write(&hold, "").unwrap();
+    client.open(r"to\file").await.read(0, 1).await.expect("opening the file again needs no sync");
+    fs::remove_file(&hold).unwrap();
 }
 
 /// Linux reports a failed write-back to only one sync call. That call may have been made for a different
@@ -268,22 +280,21 @@ async fn finder_info_can_be_written_beside_a_durable_open() {
     }
 }
 
-/// Builds a library that intercepts writes of [`NEW`]. The data reaches the file after `delay`, but the call
+/// Builds a library that intercepts writes of [`NEW`]. The data reaches the file, but the call
 /// never returns.
-fn endless_write(delay: Duration) -> Preload {
+fn endless_write() -> Preload {
     let source = r#"
         #include <string.h>
         #include <sys/syscall.h>
         #include <unistd.h>
         ssize_t pwrite64(int fd, const void *data, size_t len, long offset) {
             int is_late = len == 12 && memcmp(data, "new contents", len) == 0;
-            if (is_late) usleep(DELAY);
             ssize_t written = syscall(SYS_pwrite64, fd, data, len, offset);
             if (is_late) sleep(60);
             return written;
         }
         ssize_t pwrite(int fd, const void *data, size_t len, long offset) __attribute__((alias("pwrite64")));"#;
-    Preload::compile(&source.replace("DELAY", &delay.as_micros().to_string())).unwrap()
+    Preload::compile(source).unwrap()
 }
 
 /// Opens a file, and begins an [`endless_write`]. Returns when the write has reached the file.
@@ -306,7 +317,7 @@ async fn begin_write(scene: &Scene, open: &Opened) {
 /// interrupted write would therefore leave the wrong time on the file.
 #[test(EverySamba, Long)]
 async fn an_interrupted_write_does_not_replace_a_sticky_write_time() {
-    let endless = endless_write(Duration::ZERO);
+    let endless = endless_write();
     let mut scene = Scene::start_with(Mode::Strict, separate().with_preload(&endless)).await;
     for (path, node_dies) in [("disconnected", false), ("orphaned", true)] {
         let client = scene.client().await;
@@ -329,43 +340,11 @@ async fn an_interrupted_write_does_not_replace_a_sticky_write_time() {
     }
 }
 
-/// `smbd` announces a write to the cluster before it starts the write. In this test, the write is so slow
-/// that the first announcement expires before the data reaches the file.
-#[test(Samba, Long, Alone)]
-async fn a_slow_write_that_is_in_flight_at_the_death_costs_no_handle() {
-    let late = endless_write(Duration::from_secs(1));
-    let mut scene = Scene::start_with(Mode::Strict, pair().with_preload(&late)).await;
-    let client = scene.client().await;
-    let open = open_with_write_in_flight(&scene, &client).await;
-
-    scene.fail([&client]).await;
-
-    scene.again(&client).await.reclaim(&open).await.unwrap();
-}
-
-/// Before a write, `smbd` announces it to the cluster. Here commits are so slow that an announcement of the
-/// usual duration would expire before it is committed. `smbd` cannot renew the announcement later, because
-/// the write blocks its main thread.
-#[test(Samba, Long)]
-async fn a_write_waits_for_a_valid_announcement_even_if_all_commits_are_slow() {
-    let endless = endless_write(Duration::ZERO);
-    let mut options = pair().with_preload(&endless);
-    options.disks = Disks::awaited(Duration::from_millis(280));
-    let options = options.with_share_option("aio write size", "0");
-    let mut scene = Scene::start_with(Mode::Strict, options).await;
-    let client = scene.client().await;
-    let open = open_with_write_in_flight(&scene, &client).await;
-
-    scene.fail([&client]).await;
-
-    scene.again(&client).await.reclaim(&open).await.unwrap();
-}
-
 /// When a client disconnects, Samba cancels its writes in flight, although their data may already be in the
 /// file.
 #[test(Samba, Ext4)]
 async fn a_cancelled_write_is_synced_and_costs_no_handle() {
-    let endless = endless_write(Duration::ZERO);
+    let endless = endless_write();
     let options = pair().with_preload(&endless).with_volume(SHARE, FileSystem::Ext4);
     let mut scene = Scene::start_with(Mode::Strict, options).await;
     let client = scene.client().await;

@@ -327,7 +327,6 @@ async fn a_file_can_be_opened_after_a_refused_reclaim() {
 
     let replaced = share.create(CreateRequest::durable_v2_with_lease("replaced")).await.unwrap();
     cluster.kill(0).unwrap();
-    wait::let_pass("the 250 ms for which the open has announced changes", Duration::from_millis(300)).await;
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
     // Replace the file. The reclaim must be refused even if the new file reuses the old inode number, as it
     // often does.

@@ -94,16 +94,15 @@ async fn smbd_asks_once_for_each_request_of_a_client() {
     }
     assert_eq!(asked().await - before, f64::from(ROUNDS * REQUESTS));
 
-    // Writes need fewer requests to the sidecar, because one announcement covers all writes within 125 ms.
+    // Writes need fewer requests to the sidecar, because one announcement covers all of them.
     let open = share.create(CreateRequest::durable_v2_with_lease("file-0")).await.unwrap();
     let before = asked().await;
-    let started = std::time::Instant::now();
     for _ in 0..200 {
         open.write(0, b"content").await.unwrap();
     }
+    // Before 4.23, Samba also stores the write time in the share modes.
     let asked = asked().await - before;
-    let time = started.elapsed();
-    assert!((1.0..=2.0 + time.as_secs_f64() / 0.125).contains(&asked), "{asked} times in {time:?}");
+    assert!((1.0..=2.0).contains(&asked), "{asked} times");
 }
 
 #[test(Samba, Long, Alone)]

@@ -186,8 +186,9 @@ async fn a_client_of_a_share_without_durable_handles_breaks_the_leases_of_other_
 }
 
 /// If the storage has a different device number on some node, that node cannot protect an orphan's file from
-/// other clients. Before that node admits a client to the share, the orphan is therefore closed on all nodes.
-/// The control is a share whose device number is the same on all nodes.
+/// other clients. Before that node admits a client to the share, the orphan is therefore closed on all nodes
+/// if its file was being changed. A file at rest is compared at the reclaim. The control is a share whose
+/// device number is the same on all nodes.
 #[test(Samba, Ext4)]
 async fn a_node_with_another_device_number_closes_the_orphan() {
     let mut cluster = cluster().await;

@@ -45,7 +45,7 @@ async fn each_kind_of_handle_is_reclaimed_at_another_node_with_its_lease_or_oplo
     alpha.close(closed.durable_file_id).await.unwrap();
     let file = dirty.file;
     let writers = vec![dirty.durable_file_id];
-    let changing = FileChanging { file, opens: writers, until_ns: 1, changes_data: true, is_dirty: true };
+    let changing = FileChanging { file, opens: writers, changes_data: true, is_dirty: true };
     alpha.request(Request::FileChanging(changing)).await.unwrap();
     let OpenDescription { durable_file_id, create_guid, .. } = opens[0];
     let claim = Request::Claim(Reclaim { durable_file_id, create_guid });

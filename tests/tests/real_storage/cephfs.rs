@@ -98,7 +98,6 @@ fn handles_survive_an_eviction_after_the_mds_has_trimmed_its_journal() {
         let dir = cluster.site().share_dir();
         ["old", "foreign"].into_iter().for_each(|name| make_file(&dir.join(name), LATE));
         let foreign = files.share().create(CreateRequest::durable_v2_with_lease("foreign")).await.unwrap();
-        fs::write(dir.join("foreign"), NEWER).unwrap();
         wait::let_pass("the reports of the writes", Duration::from_secs(6)).await;
         cluster.fs().server.sh("ceph tell mds.0 flush journal");
         wait::let_pass("the next report that the files are unchanged", Duration::from_secs(10)).await;
@@ -106,6 +105,7 @@ fn handles_survive_an_eviction_after_the_mds_has_trimmed_its_journal() {
         cluster.kill(0).unwrap();
         fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
         reclaim(files.share(), &old).await.unwrap();
+        fs::write(dir.join("foreign"), NEWER).unwrap();
         reclaim(files.share(), &foreign).await.expect_err("its client has a stale cache");
     });
 }
@@ -144,27 +144,9 @@ fn a_drain_or_a_restart_lets_sambas_module_write_back_its_buffers() {
     });
 }
 
-/// The test pauses an `smbd` process, to imitate one that is blocked in a write to the storage. The test
-/// itself then writes to the file, as if that blocked write had completed late.
 #[test(Samba, Ceph, Manual)]
-fn a_write_may_arrive_until_its_killed_process_has_exited() {
-    on(Cephfs, separate(), async |cluster| {
-        let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
-        let dir = cluster.site().share_dir();
-        let child = cluster.smbd(0).child_of(files.share().session().client_address()).unwrap();
-        wait::let_pass("the announcements of the creations", Duration::from_secs(1)).await;
-        for open in &files.opens[..2] {
-            open.write(5, LATE).await.unwrap();
-        }
-        nix::sys::signal::kill(nix::unistd::Pid::from_raw(child), Signal::SIGSTOP).unwrap();
-        wait::let_pass("those of the writes", Duration::from_secs(1)).await;
-        fs::write(dir.join("file0"), "file0").unwrap();
-        cluster.kill_smbd(0).unwrap();
-        wait::let_pass("their renewal", Duration::from_secs(2)).await;
-        fs::write(dir.join("file1"), "file1").unwrap();
-        assert_eq!(files.move_to(cluster, 1).await.unwrap().0, 9);
-        assert!(cluster.sidecar_log(1).contains("path=file1 reason=file-changed"));
-    });
+fn a_slow_write_at_a_node_whose_clock_is_behind_costs_no_handle_on_cephfs() {
+    a_slow_write_costs_no_handle(Cephfs);
 }
 
 /// After a node has rebooted, its old CephFS session must be removed. A leftover session would delay the

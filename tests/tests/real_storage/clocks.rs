@@ -21,14 +21,15 @@ async fn only_a_foreign_change_costs_a_handle_if_the_storage_has_its_own_clock()
         for name in ["own", "foreign"] {
             share.create(CreateRequest::new(name)).await.unwrap().close().await.unwrap();
         }
-        wait::let_pass("an announcement, so that the files are old", Duration::from_secs(1)).await;
         let mut opens = Vec::new();
         for name in ["foreign", "own", "new"] {
             opens.push(share.create(CreateRequest::durable_v2_with_lease(name)).await.unwrap());
-            opens.last().unwrap().write(0, LATE).await.unwrap();
+        }
+        cluster.wait_until_at_rest(0).await.unwrap();
+        for open in &opens[1..] {
+            open.write(0, LATE).await.unwrap();
         }
         cluster.kill_smbd(0).unwrap();
-        wait::let_pass("the last announcement", Duration::from_secs(3)).await;
         fs::write(dir.join("foreign"), NEWER).unwrap();
         let (_session, share) = cluster.connect(&client, 1).await.unwrap();
         for open in opens {
@@ -159,27 +160,5 @@ fn a_handle_that_inherits_unsynced_writes_keeps_the_later_time() {
         cluster.kill_smbd(0).unwrap();
         let (_session, share) = wait::until!(cluster.connect(&client, 1).await, "the share");
         reclaim(&share, &open).await.unwrap();
-    });
-}
-
-/// A client sets one file's write time far into the future. Holdfast must not mistake that time for the
-/// current time of the storage's clock. Otherwise, when `smbd` announces that it is about to change some
-/// other file, the announcement would stay valid for years. Changes to that file by other programs would then
-/// go unnoticed.
-#[test(Samba, Ceph, Manual)]
-fn a_write_time_in_the_future_hides_no_change_of_another_file() {
-    on(FsKind::CephfsModule, separate(), async |cluster| {
-        let (client, _session, share) = new_client(cluster, 0).await;
-        let dated = share.create(CreateRequest::durable_v2_with_lease("dated")).await.unwrap();
-        let foreign = share.create(CreateRequest::durable_v2_with_lease("foreign")).await.unwrap();
-        wait::let_pass("the last reading of the clock", Duration::from_secs(2)).await;
-        dated.set_last_write_time(4_000_000_000).await.unwrap();
-        foreign.write(0, LATE).await.unwrap();
-        cluster.kill_smbd(0).unwrap();
-        let (_session, share) = wait::until!(cluster.connect(&client, 1).await, "the share");
-        wait::let_pass("the last announcement", Duration::from_secs(3)).await;
-        fs::write(cluster.site().share_dir().join("foreign"), NEWER).unwrap();
-        reclaim(&share, &dated).await.unwrap();
-        reclaim(&share, &foreign).await.expect_err("its client has a stale cache");
     });
 }

@@ -247,3 +247,8 @@ fn no_handle_moves_if_the_network_of_a_frozen_machine_returns_during_the_fence()
         fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
     });
 }
+
+#[test(Samba, Gluster, Manual)]
+fn a_slow_write_at_a_node_whose_clock_is_behind_costs_no_handle_on_glusterfs() {
+    a_slow_write_costs_no_handle(Glusterfs);
+}

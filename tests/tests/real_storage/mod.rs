@@ -14,6 +14,7 @@ use std::{convert::identity, sync::Arc};
 use harness::{benchmark::TenFiles, cluster_fs::FsOptions};
 use proto::pb::ops::v1::{Condition, FailoverStepKind as Step};
 
+use crate::data_safety::slow_changes::slow_changes;
 use crate::prelude::*;
 
 /// Runs a test on a cluster file system. If the file system is set up as its guide says, the status must be
@@ -188,14 +189,33 @@ async fn the_survivor_has_old_caches(cluster: &mut Cluster) {
     for open in [&own, &foreign] {
         open.write(0, LATE).await.unwrap();
     }
+    cluster.wait_until_at_rest(0).await.unwrap();
     let dir = cluster.site().share_dir();
     cluster.fs().machines[1].sh(&format!("cat {dir:?}/*"));
     own.write(0, NEWER).await.unwrap();
     cluster.kill_smbd(0).unwrap();
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
     assert_eq!(reclaim(&share, &own).await.unwrap().read(0, 4).await.unwrap(), NEWER);
-    wait::let_pass("the last announcement", Duration::from_secs(1)).await;
     cluster.fs().machines[1].sh(&format!("cat {dir:?}/foreign"));
     fs::write(dir.join("foreign"), NEWER).unwrap();
     reclaim(&share, &foreign).await.expect_err("its client has a stale cache");
+}
+
+/// Slows each change down to 2 s, and kills the node when an unacknowledged write has reached the storage.
+fn a_slow_write_costs_no_handle(fs: impl Into<FsOptions>) {
+    let slow = slow_changes();
+    on(fs, separate().with_preload(&slow), async |cluster| {
+        cluster.fs().set_clock(0, -300);
+        cluster.restart_smbd(0).await.unwrap();
+        let (client, _session, share) = new_client(cluster, 0).await;
+        let open = share.create(CreateRequest::durable_v2_with_lease("slow")).await.unwrap();
+        open.write(0, LATE).await.unwrap();
+        let in_flight = timeout(Duration::from_millis(1500), open.write(LATE.len() as u64, NEWER)).await;
+        assert!(in_flight.is_err(), "the write is not slow");
+
+        cluster.kill(0).unwrap();
+
+        let (_session, share) = wait::until!(cluster.connect(&client, 1).await, "the share");
+        assert!(reclaim(&share, &open).await.unwrap().read(0, 100).await.unwrap().starts_with(LATE));
+    });
 }

@@ -883,7 +883,7 @@ async fn after_a_break_no_request_for_its_file_is_answered_until_a_majority_has_
     let write = || {
         let file = FILE;
         let opens = Vec::new();
-        Request::FileChanging(FileChanging { file, opens, until_ns: 1, changes_data: true, is_dirty: false })
+        Request::FileChanging(FileChanging { file, opens, changes_data: true, is_dirty: false })
     };
     assert_eq!(ask(node, 1, 0, [grant(reader)]).await, [Outcome::Granted]);
     let leader = cluster.node(cluster.leader().await);
@@ -905,8 +905,7 @@ async fn after_a_break_no_request_for_its_file_is_answered_until_a_majority_has_
 
     // After a dirty write or a `KeepFile` request, the node must commit a barrier entry to force a sync. A
     // clean write must not cause a barrier.
-    let dirty =
-        FileChanging { file: FILE, opens: Vec::new(), until_ns: 1, changes_data: true, is_dirty: true };
+    let dirty = FileChanging { file: FILE, opens: Vec::new(), changes_data: true, is_dirty: true };
     for (request, is_synced) in
         [(write(), false), (Request::FileChanging(dirty), true), (Request::KeepFile(FILE), true)]
     {

@@ -233,9 +233,8 @@ impl Handler {
     /// reports that the file has been synced (`FileSynced`).
     async fn write(&self) -> Result<(), RequestError> {
         let OpenDescription { durable_file_id: id, file, .. } = self.request.open;
-        let until_ns = LeaseInstant::now().as_ns().cast_signed();
         let is_dirty = self.request.action == Action::DirtyWrite;
-        let changing = FileChanging { file, opens: vec![id], until_ns, changes_data: true, is_dirty };
+        let changing = FileChanging { file, opens: vec![id], changes_data: true, is_dirty };
         let announced = self.propose(Request::FileChanging(changing)).await?;
         let index = announced.0.index;
         // Respond as soon as the write is announced. A real server could change the data from this point on,
@@ -260,7 +259,13 @@ impl Handler {
         if is_dirty {
             return Ok(());
         }
-        let synced = FileSynced { file, opens: vec![id], until_ns, synced: FileStamp::default() };
+        let synced = FileSynced {
+            file,
+            opens: vec![id],
+            is_changing: false,
+            unchanged_until_ns: 0,
+            synced: FileStamp::default(),
+        };
         self.propose(Request::FileSynced(synced)).await.map(drop)
     }
 

@@ -18,7 +18,7 @@ use tracing::{debug, error, info};
 
 use crate::context::Context;
 use crate::opens::capture::degrade::{Scope, degrade};
-use crate::opens::capture::file_changes::{file_synced, renew_announcements};
+use crate::opens::capture::file_changes::file_synced;
 use crate::opens::capture::{Capture, stale_leases};
 use crate::opens::coordination::Coordination;
 use crate::opens::local_opens::LocalOpens;
@@ -35,10 +35,6 @@ use crate::process::unconnected_processes::UnconnectedProcesses;
 /// The time allowed for the remaining `smbd` processes to exit when the whole SMB service is dying. All
 /// processes get their signals within microseconds, and the last one exits within milliseconds.
 const SERVICE_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The maximum time to wait for the killed processes of an ending incarnation. A killed process cannot exit
-/// while one of its writes is blocked in the storage.
-const LAST_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// One registered start of the SMB service.
 #[derive(Debug)]
@@ -99,8 +95,7 @@ impl Incarnation {
         let share_of = |name| ShareName::new(&String::from_utf8_lossy(name));
         match *request {
             Request::TreeConnect { tree_id, ref share, is_home, is_smb1 } => {
-                let share = share_of(share);
-                let client = connection.client_address();
+                let (share, client) = (share_of(share), connection.client_address());
                 return Ok(self.tree_connect(connect(tree_id), &share, client, is_home, is_smb1).await?);
             }
             Request::EnterShare { tree_id, ref directory, device, follows_wide_links } => {
@@ -131,10 +126,11 @@ impl Incarnation {
                 let path = String::from_utf8_lossy(path).into_owned();
                 return stale_leases::remove_if_renamed(&self.opens, lease, file_of(file), path).await;
             }
-            Request::Synced { file, ref opens, until_ns, synced } => {
-                let opens = opens.iter().copied().map(open_of).collect();
-                let report = FileSynced { file: file_of(file), opens, until_ns, synced: stamp_of(synced) };
-                file_synced(&self.opens, report).await?;
+            Request::Synced { file, ref opens, is_changing, unchanged_until_ns, synced } => {
+                let (file, opens) = (file_of(file), opens.iter().copied().map(open_of).collect());
+                let synced = stamp_of(synced);
+                file_synced(&self.opens, FileSynced { file, opens, is_changing, unchanged_until_ns, synced })
+                    .await?;
             }
             Request::Mirror { database, ref key, ref stored } => {
                 let record = RecordKey { database, key: key.clone() };
@@ -169,10 +165,8 @@ impl Incarnation {
             Request::Break { .. } => return Err(Refused::Message),
             // These requests reach this function only if their database record is unrelated to any open, so
             // there is nothing to replicate.
-            Request::Store { .. }
-            | Request::Delete { .. }
-            | Request::Locks { .. }
-            | Request::Unreported { .. } => {}
+            Request::Store { .. } | Request::Delete { .. } | Request::Locks { .. } => {}
+            Request::Unreported { .. } => {}
             _ => return Err(connection.unexpected(request.name(), "a request").into()),
         }
         Ok(Reply::Proceed)
@@ -191,27 +185,8 @@ impl Incarnation {
         }
     }
 
-    /// Keeps a later reclaim from mistaking this incarnation's last writes for changes by another program.
-    /// Does nothing unless the storage needs a fence (`fences_storage`).
-    ///
-    /// Before a process changes a file, it announces to the cluster until when it may do so. On a cluster
-    /// file system, a write can stay blocked long past that time, and even a killed process exits only when
-    /// its write is done. So this kills the remaining processes, waits up to `LAST_CHANGE_TIMEOUT` for them
-    /// to exit, and then extends their announcements.
-    pub(crate) async fn cover_last_changes(&self) {
-        if self.context.fences_storage {
-            self.processes.kill_all();
-            let covered = async {
-                let _ = tokio::time::timeout(LAST_CHANGE_TIMEOUT, self.processes.all_ended()).await;
-                tokio::time::timeout(SERVICE_EXIT_TIMEOUT, renew_announcements(&self.opens, None)).await
-            };
-            self.ended().run_until_cancelled(covered).await;
-        }
-    }
-
     /// Disconnects the opens and tree connects of a process that has exited. This is idempotent.
     pub(crate) async fn process_has_ended(&self, pid: u32) {
-        self.opens.index().extend_announced(pid);
         if self.opens.smbd.host.is_ending_or_killed(self.processes.main_process) {
             // If the whole service is dying, all its opens become orphans, so process `pid` needs no cleanup
             // of its own. Wait briefly, and then check whether the main process is really exiting.
@@ -227,7 +202,6 @@ impl Incarnation {
         // the storage. Only then is it safe to release its opens and shares.
         if self.context.fences_storage && !self.gate.entered(pid).is_empty() {
             let crashes = &self.context.crashes;
-            renew_announcements(&self.opens, Some(pid)).await;
             crashes.send_modify(|crashes| crashes.reported += 1);
             let number = crashes.borrow().reported;
             let _ = crashes.subscribe().wait_for(|crashes| crashes.released >= number).await;

@@ -411,7 +411,6 @@ impl Registrar {
                     let write_back = self.smbd.shares.write_back_timeout();
                     let _ = tokio::time::timeout(write_back, before.processes.all_ended()).await;
                 }
-                before.cover_last_changes().await;
                 self.mark_ended(&before);
                 before.end_processes(lease_timeout).await;
             }
@@ -613,7 +612,6 @@ impl Registrar {
             () = incarnation.processes.all_ended_after_first() => {
                 let why = self.why_ended();
                 warn!(incarnation = %owner.incarnation, "{why}; declaring this node down");
-                incarnation.cover_last_changes().await;
                 self.mark_ended(&incarnation);
                 // No process is left that could serve clients, so there is no lease to wait for.
                 self.context.replica.declare_down(owner).await;
@@ -621,7 +619,6 @@ impl Registrar {
             () = children_hang => {
                 let left = incarnation.processes.ids();
                 warn!(incarnation = %owner.incarnation, ?left, "the main process of smbd has exited, but these children have not; killing them");
-                incarnation.cover_last_changes().await;
                 self.mark_ended(&incarnation);
                 incarnation.end_processes(self.context.replica.timeouts().now().node_down_after()).await;
                 self.context.replica.declare_down(owner).await;

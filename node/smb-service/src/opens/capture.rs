@@ -237,7 +237,9 @@ impl Capture {
             (Handle { state, .. }, Scope::Open(open)) => {
                 handle_state::handle_changed(opens, open, state).await?
             }
-            (CatchUp { .. }, Scope::Open(open)) => shared_records::catch_up(opens, open, connection).await?,
+            (CatchUp { handle, .. }, Scope::Open(open)) => {
+                shared_records::catch_up(opens, open, handle.as_ref(), connection).await?
+            }
             (Store { value, .. }, Scope::Record(record)) => {
                 let reply = shared_record_changed(opens, record, Some(value), connection).await?;
                 self.coordination.record_changed(opens, record, Some(value), connection).await?;
@@ -258,11 +260,10 @@ impl Capture {
                 return breaks::before_break(opens, ServerId::from_bytes(*receiver), message, connection)
                     .await;
             }
-            (&Changing { file, opens: ref own, until_ns, changes_data, is_dirty }, _) => {
+            (&Changing { file, opens: ref own, is_repeated, changes_data, is_dirty }, _) => {
                 let own = own.iter().copied().map(open_of).collect();
-                let report =
-                    FileChanging { file: file_of(file), opens: own, until_ns, changes_data, is_dirty };
-                return file_changes::file_changing(opens, report).await;
+                let report = FileChanging { file: file_of(file), opens: own, changes_data, is_dirty };
+                return file_changes::file_changing(opens, report, is_repeated).await;
             }
             (Unreported { .. }, _) => return Err(Refused::Unreported),
             _ => return Err(connection.unexpected(request.name(), "StoreOpen").into()),

@@ -22,27 +22,28 @@ pub(crate) fn stamp_of(
 
 /// Converts the file state that `smbd` reports with a new open.
 pub(crate) fn from_smbd(state: shim_protocol::FileState, is_relaxed: bool) -> FileState {
-    let shim_protocol::FileState { synced, changing_until_ns, is_dirty, root_device } = state;
     FileState {
-        synced: stamp_of(synced),
-        changing_until_ns,
-        is_dirty,
+        synced: stamp_of(state.synced),
+        is_changing: state.is_changing,
+        unchanged_until_ns: state.unchanged_until_ns,
+        born_ns: state.born_ns,
+        is_dirty: state.is_dirty,
         is_stale: false,
         is_relaxed,
-        root_device,
+        root_device: state.root_device,
     }
 }
 
 /// Converts a replicated file state into the form that is sent to `smbd`. `smbd` compares it with the actual
-/// file, to detect changes by other programs. `state` is `None` for an open that was created under an older
-/// cluster version. In that case, every change up to the wall-clock time `lost_at_ns` is assumed to come from
-/// the open's own client.
-pub(crate) fn for_smbd(state: Option<FileState>, lost_at_ns: i64) -> shim_protocol::FileState {
-    let state = state.unwrap_or(FileState { changing_until_ns: lost_at_ns, ..FileState::default() });
+/// file, to detect changes by other programs. Without a `state`, every file matches.
+pub(crate) fn for_smbd(state: Option<FileState>) -> shim_protocol::FileState {
+    let state = state.unwrap_or(FileState { is_changing: true, ..FileState::default() });
     let FileStamp { size, write_time_ns, change_time_ns } = state.synced;
     shim_protocol::FileState {
         synced: shim_protocol::FileStamp { size, write_time_ns, change_time_ns },
-        changing_until_ns: state.changing_until_ns,
+        is_changing: state.is_changing,
+        unchanged_until_ns: state.unchanged_until_ns,
+        born_ns: state.born_ns,
         is_dirty: state.is_dirty,
         root_device: state.root_device,
     }

@@ -324,7 +324,8 @@ impl Smbd {
             let opens = vec![self.id];
             let is_dirty = self.is_relaxed();
             self.file(|file| file.may_be_lost |= is_dirty);
-            self.ask(Request::Changing { file, opens, until_ns: 1, changes_data: true, is_dirty }).await;
+            self.ask(Request::Changing { is_repeated: false, file, opens, changes_data: true, is_dirty })
+                .await;
         }
         self.file(|file| file.begun += 1);
         if !self.is_relaxed() {
@@ -355,9 +356,9 @@ impl Smbd {
         self.store(Locking, Some(both.encode(LAYOUT))).await;
         let file = file_key(self.file_id());
         self.ask(Request::Changing {
+            is_repeated: false,
             file,
             opens: Vec::new(),
-            until_ns: 1,
             changes_data: true,
             is_dirty: false,
         })
@@ -415,7 +416,7 @@ impl Smbd {
             let file = file_key(self.file_id());
             let opens = vec![self.id];
             if self.is_relaxed() {
-                self.ask(Request::CatchUp { open: self.id }).await;
+                self.ask(Request::CatchUp { open: self.id, handle: None }).await;
                 self.ask(Request::Locked {
                     open: self.id,
                     released: Vec::new(),
@@ -424,7 +425,14 @@ impl Smbd {
                 })
                 .await;
             }
-            self.ask(Request::Synced { file, opens, until_ns: 1, synced: FileStamp::default() }).await;
+            self.ask(Request::Synced {
+                file,
+                opens,
+                is_changing: false,
+                unchanged_until_ns: 0,
+                synced: FileStamp::default(),
+            })
+            .await;
         }
         self.file(|file| file.may_be_lost = false);
     }

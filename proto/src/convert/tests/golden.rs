@@ -26,7 +26,9 @@ const OTHER_OPEN: DurableFileId = DurableFileId(7);
 const FILE: FileKey = FileKey { device: 4, inode: 5, extid: 6 };
 const FILE_STATE: FileState = FileState {
     synced: FileStamp { size: 61, write_time_ns: -62, change_time_ns: 63 },
-    changing_until_ns: 64,
+    is_changing: true,
+    unchanged_until_ns: 64,
+    born_ns: 66,
     is_dirty: true,
     is_stale: true,
     is_relaxed: false,
@@ -147,9 +149,14 @@ type Named<T> = Vec<(&'static str, T)>;
 pub(super) fn requests() -> Named<Request> {
     let grant = |open| Request::Grant(Box::new(open));
     let directories = [Directory::new("/srv/data")].into();
-    let changing =
-        FileChanging { file: FILE, opens: vec![OPEN], until_ns: 67, changes_data: true, is_dirty: true };
-    let synced = FileSynced { file: FILE, opens: vec![OPEN], until_ns: 67, synced: FILE_STATE.synced };
+    let changing = FileChanging { file: FILE, opens: vec![OPEN], changes_data: true, is_dirty: true };
+    let synced = FileSynced {
+        file: FILE,
+        opens: vec![OPEN],
+        is_changing: true,
+        unchanged_until_ns: 67,
+        synced: FILE_STATE.synced,
+    };
     let relaxed = FileState { is_relaxed: true, ..FILE_STATE };
     let by_digest = Update {
         opens: vec![description()],

@@ -30,9 +30,11 @@ const HOOKS: [(&CStr, &[&CStr]); 2] = [
             c"ndr_pull_vfs_default_durable_cookie",
             c"ndr_push_fsctl_net_iface_info",
             c"ndr_push_smbXsrv_open_globalB",
+            c"sendmsg",
             c"serverid_exists",
             c"share_access_check",
             c"smb2_create_blob_parse",
+            c"tevent_req_post",
         ],
     ),
     (

@@ -546,6 +546,38 @@ impl<'a> Fsp<'a> {
         unsafe { fsp_lease_type(self) & 0x04 != 0 }
     }
 
+    /// Like [`Self::has_write_caching`], for SMB2_LEASE_HANDLE_CACHING.
+    pub(crate) fn has_handle_caching(self) -> bool {
+        // SAFETY: the handle exists.
+        unsafe { fsp_lease_type(self) & 0x02 != 0 }
+    }
+
+    /// The address of the handle, for comparisons.
+    pub(crate) fn address(self) -> usize {
+        self.0.addr().get()
+    }
+
+    /// The number that the share's VFS modules have returned for the open file, which need not come from the
+    /// kernel. Returns `None` if the file is closed.
+    pub(crate) fn descriptor(self) -> Option<RawFd> {
+        // SAFETY: the handle exists.
+        Some(unsafe { fsp_get_pathref_fd(self) }).filter(|descriptor| *descriptor != -1)
+    }
+
+    /// The file's birth time as the kernel reports it, in ns since 1970. Returns `None` if it is unknown.
+    pub(crate) fn birth_time_ns(self) -> Option<i64> {
+        let (descriptor, flags) = (self.kernel_descriptor()?, libc::AT_EMPTY_PATH | libc::AT_STATX_DONT_SYNC);
+        // SAFETY: all-zero bytes are a valid `statx`, and the descriptor is open.
+        let found = unsafe {
+            let mut found: libc::statx = std::mem::zeroed();
+            libc::statx(descriptor, c"".as_ptr(), flags, libc::STATX_BTIME, &mut found);
+            found
+        };
+        let time = found.stx_btime;
+        (found.stx_mask & libc::STATX_BTIME != 0)
+            .then(|| time.tv_sec.saturating_mul(1_000_000_000).saturating_add(time.tv_nsec.into()))
+    }
+
     /// Attaches `value` to this handle, so that it is dropped when Samba frees the handle.
     pub(crate) fn keep<T>(self, value: T) {
         // SAFETY: Samba allocates handles with talloc.
@@ -709,6 +741,9 @@ real! {
     fn pidfile_create(directory: *const c_char, name: *const c_char) -> ();
     fn listen(socket: c_int, backlog: c_int) -> c_int;
     fn recvmsg(socket: c_int, message: *mut libc::msghdr, flags: c_int) -> isize;
+    fn sendmsg(socket: c_int, message: *const libc::msghdr, flags: c_int) -> isize;
+    fn writev(descriptor: c_int, parts: *const libc::iovec, count: c_int) -> isize;
+    fn smb2_request_set_async_internal(request: Opaque, is_internal: bool) -> ();
     fn lp_vfs_objects(share: c_int) -> *const *const c_char;
     fn lp_const_servicename(share: c_int) -> *const c_char;
     fn lp_autoloaded(share: c_int) -> bool;

@@ -16,7 +16,7 @@ const NAME: *const c_char = c"holdfast".as_ptr();
 
 /// A `struct tevent_context`: an event loop.
 #[repr(transparent)]
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Events(NonNull<c_void>);
 
 /// A `struct tevent_req` that is not freed yet.
@@ -28,6 +28,9 @@ pub(crate) struct Request(NonNull<c_void>);
 /// order of their creation.
 pub(crate) struct Frame(Opaque);
 
+/// A `struct tevent_fd`. Dropping it removes it from its event loop.
+pub(crate) struct Watch(NonNull<c_void>);
+
 type TimerHandler = extern "C" fn(Opaque, Opaque, libc::timeval, Opaque);
 type DescriptorHandler = extern "C" fn(Opaque, Opaque, u16, Opaque);
 
@@ -38,6 +41,8 @@ real! {
         parent: Opaque, state: *mut Opaque, len: usize, name: *const c_char, location: *const c_char
     ) -> Option<Request>;
     fn tevent_req_post(req: Request, events: Events) -> Request;
+    fn tevent_req_defer_callback(req: Request, events: Events) -> ();
+    fn tevent_req_is_in_progress(req: Request) -> bool;
     fn _tevent_req_data(req: Request) -> Opaque;
     fn _tevent_req_callback_data(req: Request) -> Opaque;
     fn tevent_req_set_callback(req: Request, callback: extern "C" fn(Request), data: Opaque) -> ();
@@ -95,6 +100,18 @@ impl Events {
     pub(crate) fn when_readable(self, descriptor: c_int, action: fn()) -> bool {
         /// TEVENT_FD_READ.
         const READ: u16 = 1;
+        self.watch(descriptor, READ, action).map(std::mem::forget).is_some()
+    }
+
+    /// Calls `action` whenever `descriptor` is writable. The caller must keep `descriptor` open until it
+    /// drops the result. Returns `None` if there is not enough memory.
+    pub(crate) fn when_writable(self, descriptor: c_int, action: fn()) -> Option<Watch> {
+        /// TEVENT_FD_WRITE.
+        const WRITE: u16 = 2;
+        self.watch(descriptor, WRITE, action)
+    }
+
+    fn watch(self, descriptor: c_int, flags: u16, action: fn()) -> Option<Watch> {
         extern "C" fn handler(_: Opaque, _: Opaque, _: u16, action: Opaque) {
             let _frame = Frame::new();
             // SAFETY: the pointer was cast from a `fn()` below.
@@ -102,8 +119,9 @@ impl Events {
         }
         let parent = self.0.as_ptr();
         // SAFETY: the loop exists, and owns the event.
-        !unsafe { _tevent_add_fd(self, parent, descriptor, READ, handler, action as Opaque, NAME, NAME) }
-            .is_null()
+        let event =
+            unsafe { _tevent_add_fd(self, parent, descriptor, flags, handler, action as Opaque, NAME, NAME) };
+        NonNull::new(event).map(Watch)
     }
 
     /// Calls `action` once, after `delay`. Returns false if there is not enough memory.
@@ -182,12 +200,25 @@ impl Request {
         unsafe { _tevent_req_done(self, NAME) }
     }
 
-    /// Completes a request whose callback has not been set yet. The event loop runs the callback later.
-    pub(crate) fn post(self, events: Events) {
-        self.done();
-        // SAFETY: the request still exists after `done`, because it has no callback yet that could have freed
-        // it.
-        unsafe { tevent_req_post(self, events) };
+    /// Makes the event loop run the request's callback, instead of the call that completes the request.
+    pub(crate) fn defer_callback(self, events: Events) {
+        // SAFETY: the request and the loop exist.
+        unsafe { tevent_req_defer_callback(self, events) }
+    }
+
+    /// Whether the function that made the request has returned it to a caller that waits for it.
+    pub(crate) fn has_callback(self) -> bool {
+        // SAFETY: the request exists.
+        !unsafe { _tevent_req_callback_data(self) }.is_null()
+    }
+
+    /// The first `count` words of the request's state, or fewer if the state is shorter.
+    pub(crate) fn first_words(self, count: usize) -> impl Iterator<Item = Opaque> {
+        let state = self.state::<Opaque>();
+        // SAFETY: the state is a talloc allocation, which libtevent has filled with zeros.
+        let count = count.min(unsafe { talloc_get_size(state.cast()) } / size_of::<Opaque>());
+        // SAFETY: these words are within the state.
+        (0..count).map(move |at| unsafe { state.add(at).read() })
     }
 
     /// Completes the request with an error.
@@ -204,6 +235,13 @@ impl Request {
     pub(crate) unsafe fn free(self) {
         // SAFETY: the caller upholds this function's safety contract.
         unsafe { _talloc_free(self.as_parent(), NAME) };
+    }
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        // SAFETY: this value owns the event. libtevent lets a handler free its own event.
+        unsafe { _talloc_free(self.0.as_ptr(), NAME) };
     }
 }
 

@@ -230,6 +230,7 @@ real! {
     fn smb_vfs_call_brl_lock_windows(handle: Handle, locks: Word, lock: Word) -> Status;
     fn smb_vfs_call_strict_lock_check(handle: Handle, fsp: Word, range: Word) -> bool;
     fn smb_vfs_call_close(handle: Handle, fsp: Fsp) -> c_int;
+    fn smb_vfs_call_sendfile(handle: Handle, socket: c_int, fsp: Word, header: Word, offset: Word, len: Word) -> isize;
     fn smb_vfs_call_durable_cookie(handle: Handle, fsp: Fsp, parent: Word, cookie: Word) -> Status;
     fn smb_vfs_call_durable_disconnect(
         handle: Handle, fsp: Fsp, cookie: Word, cookie_len: Word, parent: Word, new_cookie: Word

@@ -33,6 +33,9 @@ pub(crate) fn local_port() -> Option<u16> {
 /// by then.
 static LISTENING: Exclusive<Vec<u16>> = Exclusive::new(Vec::new());
 
+/// The ports of [`LISTENING`] in the process of a client. Any of them can carry a channel of that client.
+static CHANNEL_PORTS: Exclusive<Vec<u16>> = Exclusive::new(Vec::new());
+
 /// Interposes the C library's `listen`, and raises the backlog of `smbd` to the maximum that
 /// `net.core.somaxconn` allows.
 #[unsafe(no_mangle)]
@@ -61,6 +64,7 @@ pub(crate) fn begin() -> Vec<u8> {
     let with_peer = |fd| Some((fd, end_of(fd, libc::getpeername)?));
     let client = (0..DESCRIPTORS_MAX).filter(is_accepted).find_map(with_peer);
     PORT.store(client.as_ref().and_then(|(fd, _)| port_of(*fd)).unwrap_or_default(), Ordering::Relaxed);
+    CHANNEL_PORTS.with(|ports| *ports = if client.is_some() { accepting.clone() } else { Vec::new() });
     let local = client.as_ref().filter(|(fd, peer)| {
         peer.address.is_loopback()
             || end_of(*fd, libc::getsockname).is_some_and(|own| own.address == peer.address)
@@ -77,6 +81,16 @@ pub(crate) fn begin() -> Vec<u8> {
     }
 }
 
+/// Whether this process has a client whose sockets [`is_channel`] recognises.
+pub(crate) fn has_channels() -> bool {
+    CHANNEL_PORTS.with(|ports| !ports.is_empty())
+}
+
+/// Whether a descriptor is a connection of this process's client.
+pub(crate) fn is_channel(fd: c_int) -> bool {
+    port_of(fd).is_some_and(|port| CHANNEL_PORTS.with(|ports| ports.contains(&port)))
+}
+
 /// The address of this server to which the client is connected. Returns `None` if its connections use
 /// several.
 pub(crate) fn server_address() -> Option<IpAddr> {
@@ -89,15 +103,15 @@ pub(crate) fn server_address() -> Option<IpAddr> {
     addresses.next().filter(|first| addresses.all(|other| other == *first))
 }
 
-/// Resets the connection of a client that has no open files. The process then exits, as after any lost
+/// Resets the client's connections. The process then exits, as after any lost
 /// connection. Does not allocate memory.
 pub(crate) fn reset() {
     let port = PORT.swap(0, Ordering::Relaxed);
     if port == 0 {
         return;
     }
-    let is_channel = |fd: &c_int| port_of(*fd) == Some(port) && end_of(*fd, libc::getpeername).is_some();
-    for fd in (0..DESCRIPTORS_MAX).filter(is_channel) {
+    let is_connected = |fd: &c_int| port_of(*fd) == Some(port) && end_of(*fd, libc::getpeername).is_some();
+    for fd in (0..DESCRIPTORS_MAX).filter(is_connected) {
         // SAFETY: all-zero bytes are a valid `sockaddr` with the family AF_UNSPEC. Given such an address,
         // connect(2) aborts the connection. The descriptor stays open.
         unsafe {

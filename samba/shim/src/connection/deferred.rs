@@ -60,8 +60,8 @@ struct Deferred {
     request: Request,
     /// The records to report, with the values that this process stored last.
     records: Vec<Record>,
-    /// Any handle state, such as the file position, that the client has set while this report was queued. It
-    /// is sent after the report, as a separate request.
+    /// Any handle state, such as the file position, that the client has set while this report was queued. For
+    /// a new open, it is sent after the report, as a separate request.
     handle: Option<HandleState>,
     /// The lock sequences that belong to the locks in `records`. They too are sent after the report.
     sequences: Option<[u8; 64]>,
@@ -189,7 +189,7 @@ pub(crate) fn postpone_sequences(open: u32, file: [u8; 24], sequences: [u8; 64])
 fn edit_report(open: u32, file: [u8; 24], edit: impl FnOnce(&mut Deferred)) -> bool {
     queue(|all| {
         if all.len() < QUEUE_LEN_MAX && all.iter().all(|report| report.open != open) {
-            all.push(Deferred::new(open, file, Request::CatchUp { open }, Vec::new()));
+            all.push(Deferred::new(open, file, Request::CatchUp { open, handle: None }, Vec::new()));
         }
         all.iter_mut().find(|report| report.open == open).map(edit).is_some()
     })
@@ -237,20 +237,19 @@ fn merge(request: &Request, deferred: &mut Deferred) -> bool {
     let own = [deferred.open];
     let Request::StoreOpen { file_state: state, .. } = &mut deferred.request else { return false };
     match request {
-        Request::Changing { opens, until_ns, is_dirty, .. } if *opens == own => {
+        Request::Changing { opens, is_dirty, .. } if *opens == own => {
             state.is_dirty |= *is_dirty;
-            state.changing_until_ns = state.changing_until_ns.max(*until_ns);
+            state.is_changing = true;
         }
         // The cluster must have the handle state before it sees the open as clean. Queued handle state is
         // sent after the report, so the report may mark the open as clean only if no such state is queued.
-        Request::Synced { opens, until_ns, synced, .. }
+        Request::Synced { opens, is_changing, unchanged_until_ns, synced, .. }
             if *opens == own && deferred.handle.is_none() && deferred.sequences.is_none() =>
         {
             state.is_dirty = false;
             state.synced = *synced;
-            if state.changing_until_ns <= *until_ns {
-                state.changing_until_ns = 0;
-            }
+            state.is_changing = *is_changing;
+            state.unchanged_until_ns = *unchanged_until_ns;
         }
         _ => return false,
     }
@@ -311,9 +310,14 @@ fn send_if(is_due: impl Fn(&Deferred) -> bool) {
     }
 }
 
-fn send(deferred: Deferred) -> Option<Reply> {
+fn send(mut deferred: Deferred) -> Option<Reply> {
     let is_new = deferred.is_new();
     let mut reply = None;
+    if let Request::CatchUp { handle, .. } = &mut deferred.request
+        && !deferred.records.is_empty()
+    {
+        *handle = deferred.handle.take();
+    }
     if is_new || !deferred.records.is_empty() {
         reply = super::ask_now(&deferred.request, deferred.records);
     }

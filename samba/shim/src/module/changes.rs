@@ -1,23 +1,32 @@
-//! The operations that change a file. Each is passed on to the next module between
-//! [`durability::before_change`] and [`durability::after_change`].
+//! The operations that change a file. Each is passed on to the next module while a [`Changing`] exists.
 //!
 //! The lower VFS modules may re-enter the top of the stack, for example to store a named stream or the DOS
 //! attributes in an extended attribute. Then one change is counted twice, which is harmless.
 
 use std::ffi::c_int;
+use std::rc::Rc;
 
+use durability::{Change, Errno, Wait};
 use shim_protocol::Database;
 
-use super::durability::{self, Change};
-use super::stamp::{self, Found};
-use super::sync::{Outcome, Waiter};
-use super::{closed_files, files, sticky_time, tree_connect};
+use super::driver::{self, Changing};
+use super::pending::{Hold, Response};
+use super::{files, stamp, sticky_time, sync, tree_connect};
 use crate::abi::smbd::{FileId, FileTimes, Flag, Fsp, Name, TIME_OMITTED};
 use crate::abi::status::Status;
 use crate::abi::tevent::{Events, Request};
 use crate::abi::vfs::{self, AioState, Handle, Table, Word};
 use crate::abi::{Opaque, databases, keeping_errno, real, release, set_errno};
+use crate::connection::deferred;
 use crate::self_fence;
+
+/// The state of an asynchronous operation of this module.
+#[derive(Clone, Copy, Default)]
+struct Outcome {
+    /// The return value of the operation, which is -1 after an error.
+    result: isize,
+    aio: AioState,
+}
 
 /// Defines the VFS operations that only need to call the next module inside `change_handle`. In each argument
 /// list, `;` marks the position of the file handle, `fsp`.
@@ -79,35 +88,27 @@ pub(super) fn add_to(table: &mut Table) -> Option<()> {
     add_simple_ones(table)
 }
 
-/// Returns the file that is affected by a change through `fsp`, and the kind of change. A change to a named
-/// stream counts as a metadata change to its base file. Returns `None` unless `fsp` belongs to a client's
-/// tree connect.
-fn subject(fsp: Fsp, change: Change) -> Option<(FileId, Change)> {
-    if !tree_connect::serves_files(fsp.conn()) {
+/// Begins a change through `fsp`. A change to a named stream counts as a metadata change to its base file.
+/// Returns `None` unless `fsp` belongs to a client's tree connect.
+fn begin_change(fsp: Fsp, change: Change) -> Option<Changing> {
+    if !tree_connect::serves_files(fsp.conn()) || self_fence::is_passive() {
         return None;
     }
-    closed_files::note_change(fsp);
-    let Some(base) = fsp.base() else {
-        if change == Change::Data {
-            sticky_time::before_write(fsp);
-        }
-        return Some((fsp.file_id(), change));
+    let (file, change) = match fsp.base() {
+        Some(base) => (base.file_id(), if change == Change::Data { Change::Metadata } else { change }),
+        None => (fsp.file_id(), change),
     };
-    durability::stream_changes(base.file_id(), fsp);
-    Some((base.file_id(), if change == Change::Data { Change::Metadata } else { change }))
+    if change == Change::Data {
+        sticky_time::before_write(fsp);
+    }
+    files::note_change(fsp, file);
+    Some(Changing::begin(fsp.conn(), file, change))
 }
 
 fn change_handle<R>(fsp: Fsp, change: Change, operation: impl FnOnce() -> R) -> R {
-    match subject(fsp, change) {
-        Some((file, change)) => change_file(file, change, operation),
-        None => operation(),
-    }
-}
-
-fn change_file<R>(file: FileId, change: Change, operation: impl FnOnce() -> R) -> R {
-    durability::before_change(file, change);
+    let changing = begin_change(fsp, change);
     let result = operation();
-    keeping_errno(|| durability::after_change(file, change));
+    keeping_errno(|| changing.map(Changing::end));
     result
 }
 
@@ -115,15 +116,17 @@ fn change_file<R>(file: FileId, change: Change, operation: impl FnOnce() -> R) -
 fn change_entry(directory: Fsp, name: Name, operation: impl FnOnce() -> c_int) -> c_int {
     let conn = directory.conn();
     let stat = name.stat();
-    if !tree_connect::serves_files(conn) || stat.nlink == 0 {
+    if !tree_connect::serves_files(conn) || self_fence::is_passive() || stat.nlink == 0 {
         return operation();
     }
     let file = conn.file_id(&stat);
-    change_file(file, Change::Metadata, || {
-        let result = operation();
-        keeping_errno(|| durability::directory_changes(file, directory.name().path().into()));
-        result
-    })
+    let changing = Changing::begin(conn, file, Change::Metadata);
+    let result = operation();
+    keeping_errno(|| {
+        driver::directory_changes(file, directory);
+        changing.end();
+    });
+    result
 }
 
 unsafe extern "C" fn fntimes(handle: Handle, fsp: Fsp, times: &FileTimes) -> c_int {
@@ -135,7 +138,7 @@ unsafe extern "C" fn fntimes(handle: Handle, fsp: Fsp, times: &FileTimes) -> c_i
     // time), Samba stops its updates, and only sets that time again when the client disconnects.
     let is_of_samba =
         (!files::has_sticky_time(fsp) || files::is_disconnecting(fsp)) && sets_only_write_time(times);
-    let change = if is_of_samba { Change::WriteTime } else { Change::Metadata };
+    let change = if is_of_samba { Change::Incidental } else { Change::Metadata };
     // Pass a copy of `times`, because Samba's default module fills in the omitted timestamps. If the call is
     // refused, Samba repeats it as root with the same structure. With the timestamps filled in, we would
     // mistake that second call for a change by the client.
@@ -155,8 +158,8 @@ fn repeats_synced_time(fsp: Fsp, times: &FileTimes) -> bool {
     let time_ns = stamp::nanoseconds(times.mtime.tv_sec, times.mtime.tv_nsec);
     fsp.has(Flag::Closing)
         && sets_only_write_time(times)
-        && durability::is_synced(fsp.file_id())
-        && Found::of(fsp).is_some_and(|found| found.stamp.write_time_ns == time_ns)
+        && driver::is_synced(fsp.file_id())
+        && stamp::of(fsp).is_some_and(|found| found.stamp.write_time_ns == time_ns)
 }
 
 /// Checks that this node serves the directory in which a rename or a link creates `name`. The check is needed
@@ -271,9 +274,9 @@ unsafe extern "C" fn pwrite_send(
     offset: Word,
 ) -> Option<Request> {
     let request = Request::new(parent, Outcome::default())?;
-    let waiter = Waiter::new(request, fsp)?;
+    // The announcement comes first. It marks the opens of all readers, so their breaks need no commits.
+    let changing = begin_change(fsp, Change::Data);
     break_read_leases(fsp);
-    let writing = subject(fsp, Change::Data).map(|(file, change)| durability::before_write(file, change));
     // SAFETY: the caller's arguments are passed through.
     let write = unsafe {
         vfs::smb_vfs_call_pwrite_send(handle.next(), request.as_parent(), events, fsp, data, len, offset)
@@ -282,30 +285,58 @@ unsafe extern "C" fn pwrite_send(
         let mut aio = AioState::default();
         // SAFETY: the request has ended.
         let result = unsafe { vfs::smb_vfs_call_pwrite_recv(write, &mut aio) };
-        waiter.set_outcome(Outcome { result, aio });
-        match writing {
-            Some(writing) => durability::after_write(writing, waiter),
-            None => waiter.finish(Ok(())),
-        }
+        changing.into_iter().for_each(Changing::end_async);
+        complete(request, Outcome { result, aio });
     })?;
     Some(request)
 }
 
+/// Handles a client's FLUSH, or the sync that Samba makes for a write-through WRITE.
 unsafe extern "C" fn fsync_send(handle: Handle, parent: Opaque, events: Events, fsp: Fsp) -> Option<Request> {
     let request = Request::new(parent, Outcome::default())?;
-    let Some(waiter) = durability::flush(request.as_parent(), events, Waiter::new(request, fsp)?) else {
-        return Some(request);
-    };
+    let file = files::handle_at(fsp.address()).map(|(_, file)| file).filter(|_| !sync::is_own());
+    let is_protected =
+        |file: &FileId| files::with(*file, |it| it.is_strict() || !it.opens.is_empty()) == Some(true);
+    // Samba's blocking sync has an event loop of its own, in which no sync of the machine would end.
+    if let Some(file) = file.filter(|file| is_protected(file) && Events::main() == Some(events)) {
+        return flush(request, fsp, file);
+    }
     // SAFETY: the caller's arguments are passed through.
     let sync = unsafe { vfs::smb_vfs_call_fsync_send(handle.next(), request.as_parent(), events, fsp) }?;
     sync.then(move |sync| {
         let mut aio = AioState::default();
         // SAFETY: the request has ended.
-        let result = unsafe { vfs::smb_vfs_call_fsync_recv(sync, &mut aio) } as isize;
-        waiter.set_outcome(Outcome { result, aio });
-        waiter.finish(Ok(()));
+        let returned = unsafe { vfs::smb_vfs_call_fsync_recv(sync, &mut aio) };
+        file.into_iter().for_each(|file| driver::end_other_sync(file, sync::result_of(returned, aio.error)));
+        complete(request, Outcome { result: returned as isize, aio });
     })?;
     Some(request)
+}
+
+/// Completes `request` when the file is synced, and its opens are clean.
+fn flush(request: Request, fsp: Fsp, file: FileId) -> Option<Request> {
+    fn end(request: Request, error: Option<Errno>) {
+        let failed = |error| Outcome { result: -1, aio: AioState { error, duration_ns: 0 } };
+        complete(request, error.map_or_else(Outcome::default, failed));
+    }
+    let hold = Hold::request(request, end)?;
+    // Write caching guarantees that no other node has written to the file.
+    let is_synced = fsp.base().is_none() && driver::is_synced(file) && fsp.has_write_caching();
+    let response = Response::through(fsp);
+    let wait = if is_synced { Wait::Nothing } else { Wait::NewSync };
+    driver::feed(file, |machine| machine.responds(Rc::clone(&response), wait, true));
+    // A flushed handle must survive the death of this node. A dirty one is replicated when it becomes clean.
+    if !files::is_announced_dirty(file) {
+        deferred::send_for(&file.key());
+    }
+    response.hold(hold);
+    Some(request)
+}
+
+fn complete(request: Request, outcome: Outcome) {
+    // SAFETY: the request exists, and its state is an `Outcome`.
+    unsafe { request.state::<Outcome>().write(outcome) };
+    request.done();
 }
 
 /// Returns the result of [`pwrite_send`] or [`fsync_send`], converted to that operation's return type.

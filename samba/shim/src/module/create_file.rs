@@ -19,17 +19,18 @@ use super::own_opens::own_opens;
 use super::unsynced::{self, Part};
 use super::wanted::{OPEN, Wanted};
 use super::{
-    closed_files, deletion, durability, files, groups, locks, reclaim, replay, stale_leases, stamp,
-    sticky_time, storage_clock, tree_connect,
+    closed_files, deletion, driver, evictions, files, files_at_rest, groups, locks, reclaim, replay,
+    stale_leases, stamp, sticky_time, tree_connect,
 };
+use crate::abi::Opaque;
 use crate::abi::cookie::DurableFlag;
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Name};
 use crate::abi::status::{SUCCESS, Status, UNEXPECTED_IO_ERROR};
 use crate::abi::vfs::{self, Handle, OpenHow, Word};
-use crate::abi::{Opaque, set_errno};
 use crate::{connection, self_fence};
 
-/// FILE_CREATED, a CreateAction (MS-SMB2 2.2.14).
+/// FILE_OPENED and FILE_CREATED, two values of CreateAction (MS-SMB2 2.2.14).
+const OPENED: c_int = 1;
 const CREATED: c_int = 2;
 
 /// Samba's NTCREATEX_FLAG_PERSISTENT_OPEN, since 4.25. Such an open becomes durable whatever its lease is.
@@ -71,8 +72,6 @@ struct PendingOpen {
 thread_local! {
     /// The handle that the last CREATE returned, if that CREATE made a new file.
     static CREATOR: Cell<Option<Fsp<'static>>> = const { Cell::new(None) };
-    /// The time of day at which the last CREATE began, in ns.
-    static BEGAN_NS: Cell<i64> = const { Cell::new(0) };
     /// The file of the newest durable open, if the report of that open to the sidecar may be deferred until
     /// after Samba has responded to the CREATE. Otherwise `None`.
     static DEFERRABLE: Cell<Option<FileId>> = const { Cell::new(None) };
@@ -129,7 +128,7 @@ pub(crate) fn withhold_durability(open: u32) -> bool {
     // SAFETY: the CREATE has not ended, so its open exists.
     let is_withheld = id == open && unsafe { durable.clear() };
     if is_withheld {
-        durability::forget(fsp, fsp.file_id());
+        files::remove_open(fsp, fsp.file_id());
         PENDING.set(None);
     }
     is_withheld
@@ -144,12 +143,6 @@ pub(crate) fn is_in_progress() -> bool {
 /// file. Returns `None` if the response has to wait for the replication.
 pub(crate) fn deferrable() -> Option<[u8; 24]> {
     DEFERRABLE.get().map(|file| file.key())
-}
-
-/// Runs `commit`, which replicates a new open. If the open is `strict` and its file has unsynced changes, the
-/// file is synced in parallel, because the client has to wait for both steps.
-pub(crate) fn sync_new_open_during<R>(commit: impl FnOnce() -> R) -> (R, Result<(), c_int>) {
-    durability::sync_during(new_open().file.filter(|file| durability::needs_first_sync(*file)), commit)
 }
 
 /// Notes the end of a CREATE.
@@ -196,7 +189,6 @@ pub(super) unsafe extern "C" fn create_file(
     let disposition = if is_made_earlier { OPEN } else { disposition };
     // Save the previous value, because Samba calls this function recursively for the streams of a file.
     let outer = IS_OPENING.replace(of_client.is_some());
-    let began_ns = shim_protocol::time_of_day_ns();
     let before = name.stat();
     // SAFETY: the caller's arguments are passed through.
     let create = || unsafe {
@@ -234,21 +226,19 @@ pub(super) unsafe extern "C" fn create_file(
     if let Some(action) = action.as_mut().filter(|_| is_made_earlier) {
         **action = CREATED;
     }
-    let creator = opened.filter(|_| action.is_some_and(|action| *action == CREATED));
+    let action = action.map_or(OPENED, |action| *action);
+    let creator = opened.filter(|_| action == CREATED);
     if is_requested && creator.is_none() {
         replay::end_announcement(false);
     }
-    if let Some(fsp) = creator {
-        closed_files::note_change(fsp);
-        [Part::Inode, Part::Entry].into_iter().for_each(|part| unsynced::note(fsp.file_id(), part));
-    }
-    if let Some(fsp) = opened
-        && before.nlink != 0
-    {
-        storage_clock::note_if_future(
-            fsp.file_id(),
-            stamp::nanoseconds(before.ctime.tv_sec, before.ctime.tv_nsec),
-        );
+    if let Some(fsp) = opened.filter(|_| !self_fence::is_passive()) {
+        if action == CREATED {
+            let file = fsp.base().unwrap_or(fsp).file_id();
+            [Part::Inode, Part::Entry].into_iter().for_each(|part| unsynced::note(file, part));
+        } else if before.nlink != 0 {
+            evictions::note_change_time(fsp, stamp::nanoseconds(before.ctime.tv_sec, before.ctime.tv_nsec));
+        }
+        driver::opened(fsp, action != OPENED);
     }
     // SAFETY: `lease` and `contexts_in` are null, or point to Samba's structures.
     if let Some(fsp) = creator
@@ -259,7 +249,6 @@ pub(super) unsafe extern "C" fn create_file(
     }
     // SAFETY: the kept handle is only compared, and never dereferenced.
     CREATOR.set(creator.map(|fsp| unsafe { fsp.kept() }));
-    BEGAN_NS.set(began_ns);
     status
 }
 
@@ -379,16 +368,13 @@ pub(super) unsafe extern "C" fn durable_cookie(
             if share.is_relaxed && !deletes_file && fsp.has_write_caching() {
                 DEFERRABLE.set(Some(fsp.file_id()));
             }
-            let created_after_ns = (CREATOR.get() == Some(fsp)).then(|| BEGAN_NS.get());
-            durability::protect(fsp, id, share, created_after_ns).ok()
+            files_at_rest::look_later();
+            driver::protect(fsp, id, share, CREATOR.get() == Some(fsp))
         }
         Ok(None) => Some(FileState::default()),
         Err(_) => None,
     };
     let Some(file_state) = file_state else { return UNEXPECTED_IO_ERROR };
-    if let Some(file) = DEFERRABLE.get() {
-        durability::check_later(file);
-    }
     // SAFETY: `fsp` is stored only in `PENDING`, which `end_create` clears when the CREATE ends.
     let fsp = unsafe { fsp.kept() };
     let has_created = CREATOR.get() == Some(fsp);
@@ -418,7 +404,7 @@ pub(super) unsafe extern "C" fn durable_disconnect(
     locks::report(fsp, fsp.file_id());
     set_disconnecting(true);
     let reported =
-        files::with(fsp.file_id(), |known| known.write_time_ns.filter(|_| known.announced.until_ns != 0));
+        files::with(fsp.file_id(), |known| known.write_time_ns.filter(|_| known.machine.needs_ticks()));
     if let Some(time_ns) = reported.flatten() {
         sticky_time::restore(fsp, time_ns, false);
     }
@@ -452,10 +438,7 @@ fn protected_id(fsp: Fsp) -> Option<u32> {
 }
 
 pub(super) unsafe extern "C" fn close(handle: Handle, fsp: Fsp) -> c_int {
-    // During a CREATE, Samba may close a descriptor in order to replace it. That is not a CLOSE by the
-    // client, so skip `before_close`.
-    let released = if is_opening() { durability::release(fsp) } else { closed_files::before_close(fsp) };
+    closed_files::before_close(fsp);
     // SAFETY: the caller's arguments are passed through.
-    let result = unsafe { vfs::smb_vfs_call_close(handle.next(), fsp) };
-    released.inspect_err(|error| set_errno(*error)).map_or(-1, |()| result)
+    unsafe { vfs::smb_vfs_call_close(handle.next(), fsp) }
 }

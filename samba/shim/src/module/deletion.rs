@@ -20,9 +20,8 @@ use shim_protocol::paths::{ConfiguredPath, OUTSIDE_SHARE, RelativePath, ShareRoo
 use shim_protocol::{ANY_FILE, Deleted, Deletion, Refusal, Reply, Request, TdbError};
 
 use super::impersonation::{as_user, connect, session_of, share_named};
-use super::stamp::Found;
 use super::wanted::Wanted;
-use super::{sync, tree_connect};
+use super::{stamp, sync, tree_connect};
 use crate::abi::smbd::{self, Close, Conn, FileId, Fsp, Name};
 use crate::abi::status::{self, Status, checked};
 use crate::abi::tevent::{Events, Frame};
@@ -216,7 +215,7 @@ fn delete(conn: Conn, path: &RelativePath, deletion: &Deletion) -> Result<Delete
     // Do not delete a file that has been modified since the cluster recorded its state. A file that has been
     // rolled back to an older state (`FileRolledBack`) is still deleted.
     let is_changed = |fsp| {
-        let found = Found::on_storage(fsp).ok_or(status::UNEXPECTED_IO_ERROR);
+        let found = stamp::on_storage(fsp).ok_or(status::UNEXPECTED_IO_ERROR);
         found.map(|found| found.compare(known) == Err(Refusal::FileChanged))
     };
     let find = || match conn.find(&frame, path) {

@@ -1,4 +1,4 @@
-//! Tracks the files on protected shares for which this process has a durable open.
+//! Tracks the files that this process has open in file shares, and their durable opens.
 //!
 //! State is kept per file and not per open, because a client may write back its cache through any of its
 //! handles of the file, durable or not. The table `FILES` must never stay borrowed during a call into Samba,
@@ -6,13 +6,17 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::ffi::{CString, c_int};
+use std::ffi::CString;
 use std::mem::ManuallyDrop;
+use std::rc::Rc;
 
+use durability::{Machine, Mode};
 use shim_protocol::{Database, FileStamp, HandleState};
 
-use super::sync::{Detached, Waiter};
-use crate::abi::smbd::{FileId, Flag, Fsp};
+use super::evictions::Confirmations;
+use super::pending::Response;
+use super::sync::Duplicates;
+use crate::abi::smbd::{Conn, FileId, Flag, Fsp};
 use crate::connection::deferred;
 use crate::self_fence;
 
@@ -28,113 +32,31 @@ pub(super) struct Open {
     pub(super) is_disconnecting: bool,
 }
 
-/// The changes to a file that this process has announced to the cluster.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Announced {
-    /// The expiry time of the announcement, on the file system's clock. It is 0 once all changes have been
-    /// reported as synced.
-    pub(super) until_ns: i64,
-    pub(super) changes_data: bool,
-    /// Whether the file's opens were announced as dirty, meaning that they may have unsynced changes.
-    pub(super) is_dirty: bool,
+/// A handle of a file or of one of its named streams, durable or not.
+#[derive(Clone, Copy)]
+pub(super) struct Handle {
+    pub(super) fsp: Fsp<'static>,
+    /// Whether the file was created or changed through it.
+    pub(super) has_changed: bool,
 }
 
-/// The concurrent syncs for the asynchronous writes of one file.
-///
-/// The kernel reports a write error to only one of these syncs, regardless of whose data were lost. So no
-/// write succeeds until all syncs of the group have ended. After the first sync has ended, no new sync joins
-/// the group.
-#[derive(Default)]
-pub(super) struct SyncGroup {
-    pub(super) running: usize,
-    /// The writes whose own sync has ended, and which are waiting for the group's remaining syncs.
-    pub(super) synced: Vec<Waiter>,
-    /// How many changes of the file the successful syncs cover.
-    pub(super) changes: u64,
-    /// The `errno` of the first sync that failed.
-    pub(super) error: Option<c_int>,
-}
-
-/// The state of a file that has durable opens. The fields are not grouped into smaller structs, because each
-/// step of a sync in `durability` updates several counters and flags together.
+/// A file that this process has open, or is still syncing.
 #[derive(Default)]
 pub(super) struct File {
+    pub(super) machine: Machine<Rc<Response>>,
+    pub(super) handles: Vec<Handle>,
     pub(super) opens: Vec<Open>,
-    /// Whether changes are synced before they are acknowledged.
-    pub(super) is_strict: bool,
-    /// Whether the file has had a persistent handle. Such a handle can be reclaimed even if it is dirty.
-    pub(super) is_persistent: bool,
-    pub(super) announced: Announced,
-    /// Whether other processes may have changed the file without telling the cluster, while the replication
-    /// of this process's open was still deferred.
-    pub(super) was_untracked: bool,
-    /// The size and times that the file had when this process last observed it, or reported it, in a synced
-    /// state.
+    /// The directories in which a link, unlink or rename of the file is not synced.
+    pub(super) directories: Vec<(Conn<'static>, CString)>,
+    /// What the next sync has to include for handles that were closed before it could begin.
+    pub(super) closed: Vec<Duplicates>,
+    /// The file's entries in the table [`super::unsynced`] when they were last passed to the machine.
+    pub(super) noticed: [Option<u64>; 2],
+    /// The size and times that the cluster knows.
     pub(super) reported: FileStamp,
-    /// The highest change time that this process has seen on the file.
-    pub(super) highest_change_time_ns: i64,
-    /// Whether `highest_change_time_ns` was in the future when this process last changed the file. If so,
-    /// another machine's clock is ahead.
-    pub(super) is_behind: bool,
-    /// Set while a measurement of the storage's clock is pending. The process reads that clock from the
-    /// file's `ctime`, after the next change to the file.
-    pub(super) clock_probe: Option<ClockProbe>,
-    /// The write time that was last reported to the cluster.
+    /// The write time that was last reported for the sake of [`super::sticky_time`].
     pub(super) write_time_ns: Option<i64>,
-    /// The number of changes so far.
-    pub(super) changes: u64,
-    /// The value of `changes` after the last change by a client. Samba's write time updates do not count.
-    pub(super) of_clients: u64,
-    /// How many of the changes are synced.
-    pub(super) synced: u64,
-    /// The time of the last change by a client, on the clock of [`shim_protocol::page::now_ns`].
-    pub(super) changed_at_ns: u64,
-    /// The time at which the file got its newest durable open, on the clock of
-    /// [`shim_protocol::page::now_ns`].
-    pub(super) opened_at_ns: u64,
-    /// The time at which the module `unchanged` last checked that the file had not been modified. This uses
-    /// the same clock as `opened_at_ns`.
-    pub(super) examined_at_ns: u64,
-    /// Other directories to sync besides the file's parent, because a link, unlink or rename changed them.
-    pub(super) directories: Vec<CString>,
-    /// Whether a sync has failed. The page cache may then differ from the storage forever.
-    pub(super) has_failed: bool,
-    /// The `errno` of a failed sync that no response has reported yet.
-    pub(super) unreported_error: Option<c_int>,
-    /// The number of asynchronous writes in flight.
-    pub(super) writing: usize,
-    /// Until this time, a write that Samba has cancelled may still reach the file.
-    pub(super) cancelled_until_ns: u64,
-    pub(super) group: SyncGroup,
-    /// The writes that are waiting for the next sync to start. That one sync will cover all of them.
-    pub(super) waiting: Vec<Waiter>,
-    /// The background sync that is running for this file, if any.
-    pub(super) background: Option<BackgroundSync>,
-}
-
-/// The times recorded just before a file is changed. Comparing them with the file's new change time gives the
-/// offset of the storage's clock.
-#[derive(Clone, Copy)]
-pub(super) struct ClockProbe {
-    /// This machine's time of day.
-    pub(super) began_ns: i64,
-    /// The change time that the file had before.
-    pub(super) old_change_time_ns: i64,
-}
-
-/// A file as it was when a sync began. If the sync succeeds, this state is on stable storage.
-#[derive(Clone, Copy)]
-pub(super) struct SyncPoint {
-    pub(super) file: FileId,
-    /// The value of [`File::changes`] at that moment.
-    pub(super) changes: u64,
-    pub(super) stamp: FileStamp,
-}
-
-/// A sync for which no client waits.
-pub(super) struct BackgroundSync {
-    pub(super) sync: Detached,
-    pub(super) point: SyncPoint,
+    pub(super) confirmations: Confirmations,
 }
 
 /// Describes a change to a database record that need not be reported to the sidecar at once. `open` and
@@ -166,6 +88,9 @@ thread_local! {
     // This is never dropped, because Samba may still close files while the process exits.
     static FILES: ManuallyDrop<RefCell<BTreeMap<FileId, File>>> =
         const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
+    /// The file of each [`Handle`], by the handle's address.
+    static HANDLES: ManuallyDrop<RefCell<BTreeMap<usize, (Fsp<'static>, FileId)>>> =
+        const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
     /// The file that the current request has renamed.
     pub(super) static RENAMED: Cell<Option<FileId>> = const { Cell::new(None) };
 }
@@ -175,15 +100,65 @@ pub(super) fn all<R>(action: impl FnOnce(&mut BTreeMap<FileId, File>) -> R) -> R
     FILES.with(|files| action(&mut files.borrow_mut()))
 }
 
-/// Like [`all`], for one file. Returns `None` if the file has no durable open in this process.
+/// Like [`all`], for one file. Returns `None` if the file is not in the table.
 pub(super) fn with<R>(file: FileId, action: impl FnOnce(&mut File) -> R) -> Option<R> {
     all(|files| files.get_mut(&file).map(action))
 }
 
-/// Removes a file from the table if it has no opens left and none of its writes is waiting for a sync.
+/// Returns the handle at `address` and its file, if [`add_handle`] has recorded it. Any address is harmless.
+pub(super) fn handle_at(address: usize) -> Option<(Fsp<'static>, FileId)> {
+    HANDLES.with(|handles| handles.borrow().get(&address).copied())
+}
+
+/// Records a handle until Samba frees it. Returns its file, which for a named stream is the base file.
+pub(super) fn add_handle(fsp: Fsp) -> FileId {
+    /// Samba may have detached a stream from its base file by the time at which this is dropped.
+    struct Forgets(Fsp<'static>, FileId);
+    impl Drop for Forgets {
+        fn drop(&mut self) {
+            let Self(fsp, file) = *self;
+            HANDLES.with(|handles| handles.borrow_mut().remove(&fsp.address()));
+            remove_open(fsp, file);
+            with(file, |known| known.handles.retain(|handle| handle.fsp != fsp));
+            forget_if_unused(file);
+        }
+    }
+    let file = fsp.base().unwrap_or(fsp).file_id();
+    // SAFETY: `Forgets` removes the handle when Samba frees it.
+    let fsp = unsafe { fsp.kept() };
+    if HANDLES.with(|handles| handles.borrow_mut().insert(fsp.address(), (fsp, file))).is_none() {
+        all(|files| files.entry(file).or_default().handles.push(Handle { fsp, has_changed: false }));
+        fsp.keep(Forgets(fsp, file));
+    }
+    file
+}
+
+/// Notes that a handle has created or changed its file.
+pub(super) fn note_change(fsp: Fsp, file: FileId) {
+    with(file, |known| {
+        known.handles.iter_mut().find(|handle| handle.fsp == fsp).map(|it| it.has_changed = true)
+    });
+}
+
+/// Stops treating a handle as durable. Returns whether it was.
+pub(super) fn remove_open(fsp: Fsp, file: FileId) -> bool {
+    let remove = |known: &mut File| {
+        let was_durable = known.opens.extract_if(.., |open| open.fsp == fsp).count() > 0;
+        if was_durable && known.opens.is_empty() {
+            known.machine.closes();
+        }
+        was_durable
+    };
+    with(file, remove) == Some(true)
+}
+
+/// Removes a file from the table if it has no handles left, and no response has to wait for it.
 pub(super) fn forget_if_unused(file: FileId) {
-    let is_unused =
-        |file: &mut File| file.opens.is_empty() && file.waiting.is_empty() && file.group.running == 0;
+    let is_unused = |known: &mut File| {
+        let is_owed =
+            known.is_strict() && known.machine.has_unsynced_client_changes() && !known.machine.has_failed();
+        known.handles.is_empty() && !known.machine.is_busy() && !is_owed
+    };
     if with(file, is_unused) == Some(true) {
         all(|files| files.remove(&file));
     }
@@ -213,7 +188,9 @@ pub(super) fn is_exclusive(file: FileId) -> bool {
 /// is ending, will delete the file, is persistent, or has had a failed sync.
 pub(super) fn only_open(file: FileId) -> Option<(Fsp<'static>, u32)> {
     let (fsp, id) = with(file, |known| match known.opens[..] {
-        [Open { fsp, id, is_disconnecting: false, .. }] if !known.is_persistent && !known.has_failed => {
+        [Open { fsp, id, is_disconnecting: false, .. }]
+            if known.machine.mode() != Mode::Persistent && !known.machine.has_failed() =>
+        {
             Some((fsp, id))
         }
         _ => None,
@@ -251,7 +228,7 @@ pub(crate) fn may_postpone(database: Database, key: &[u8]) -> Option<Postponable
 /// Whether the file's opens are announced as dirty. Dirty opens cannot be reclaimed, so reports about them
 /// may wait.
 pub(super) fn is_announced_dirty(file: FileId) -> bool {
-    with(file, |known| known.announced.is_dirty) == Some(true)
+    with(file, |known| known.machine.is_announced_dirty()) == Some(true)
 }
 
 /// Whether the handle's connection is lost, and Samba is about to store the open as disconnected.
@@ -270,6 +247,11 @@ pub(super) fn has_sticky_time(fsp: Fsp) -> bool {
 }
 
 impl File {
+    /// Whether changes are synced before they are acknowledged.
+    pub(super) fn is_strict(&self) -> bool {
+        self.machine.mode() != Mode::Relaxed
+    }
+
     pub(super) fn open_ids(&self) -> Vec<u32> {
         self.opens.iter().map(|open| open.id).collect()
     }

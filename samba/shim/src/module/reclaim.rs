@@ -3,8 +3,8 @@
 //! The record of an open contains a *cookie*, which holds the metadata that the file had when the client was
 //! disconnected. Samba refuses a reclaim if the file's current metadata differ from the cookie. But a node
 //! that dies cannot save the metadata in the cookie. So this module itself compares the file with the state
-//! that the cluster has recorded ([`super::stamp`]). It then updates the cookie, so that Samba's comparison
-//! succeeds.
+//! that the cluster has recorded ([`durability::Found::compare`]). It then updates the cookie, so that
+//! Samba's comparison succeeds.
 //!
 //! ```text
 //!   tdb_store                               the claim: the open belongs to this process
@@ -22,9 +22,8 @@ use std::ffi::{CStr, CString, c_int};
 use shim_protocol::{FileState, Intent, Refusal, Request, time_of_day_ns};
 
 use super::own_opens::own_opens;
-use super::stamp::Found;
 use super::tree_connect::Protected;
-use super::{durability, moved_file, sticky_time, tree_connect};
+use super::{driver, evictions, files_at_rest, moved_file, stamp, sticky_time, tree_connect};
 use crate::abi::cookie::{self, Cookie, NDR_INVALID};
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp};
 use crate::abi::status::{INVALID_PARAMETER, OBJECT_NAME_NOT_FOUND, SUCCESS, Status};
@@ -220,15 +219,15 @@ impl Reclaim {
         fsp.drop_cached_data();
         let Some(known) = self.claimed.known else {
             let persistent = Protected { is_relaxed: false, is_persistent: true, ..share };
-            if durability::protect(fsp, id, persistent, None).is_err() {
+            if driver::protect(fsp, id, persistent, false).is_none() {
                 self_fence::end_process();
             }
             return;
         };
         fsp.set(Flag::InitialDeleteOnClose, self.claimed.deletes_file);
         fsp.set(Flag::DeleteOnClose, self.claimed.has_marked_file);
-        let found = Found::of(fsp);
-        let mut stamp = found.map_or(known.synced, |found| found.stamp);
+        let found = stamp::of(fsp);
+        let stamp = found.map_or(known.synced, |found| found.stamp);
         // CephFS may raise a file's write time when it evicts a node, and we must then restore the old time.
         // `has_lost_write_time` detects this only if the file is unchanged since its last report to the
         // cluster. To cover changed files too, blame CephFS for any increase of a write time that the SMB
@@ -236,10 +235,9 @@ impl Reclaim {
         let is_raised = stamp.write_time_ns > known.synced.write_time_ns;
         let by_storage = found.is_some_and(|found| found.has_lost_write_time(known.synced))
             || (is_raised && fsp.has(Flag::WriteTimeForced) && fsp.may_be_on_cephfs());
-        if by_storage {
-            stamp.write_time_ns = known.synced.write_time_ns;
-        }
-        durability::protect_reclaimed(fsp, id, share, &known, stamp);
+        evictions::note_change_time(fsp, stamp.change_time_ns.max(known.synced.change_time_ns));
+        driver::protect_reclaimed(fsp, id, share, &known);
+        files_at_rest::look_later();
         sticky_time::restore(fsp, known.synced.write_time_ns, by_storage);
     }
 
@@ -295,7 +293,7 @@ pub(super) fn locate(
     (file, inode): (FileId, u64),
     known: &FileState,
 ) -> Result<Option<CString>, Refusal> {
-    let compare = |fsp| Found::on_storage(fsp).ok_or(Refusal::NotOpened)?.compare(known);
+    let compare = |fsp| stamp::on_storage(fsp).ok_or(Refusal::NotOpened)?.compare(known);
     if root != conn.directory() {
         return Err(Refusal::OtherSharePath);
     }

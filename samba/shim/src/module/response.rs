@@ -1,38 +1,54 @@
-//! Syncs and reports a request's changes before the client gets the response.
+//! Makes a response wait until the changes that it acknowledges or reveals are synced and reported.
 //!
 //! One SMB2 request may make many changes, and no VFS operation marks the end of the request. But Samba
 //! completes each request through libtevent, and the type name of the request's state identifies the SMB2
-//! command. So the shim interposes two functions of libtevent. For requests that do not concern the shim, the
-//! interposed functions add only a few memory loads.
+//! command. So the shim interposes three functions of libtevent. For requests that do not concern the shim,
+//! the interposed functions add only a few memory loads.
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_char, c_int};
+use std::mem;
+use std::rc::Rc;
 
+use durability::{Errno, Wait};
 use shim_protocol::{HandleState, Request};
 
-use super::{create_file, durability, files, locks, reclaim, sticky_time, tree_connect, without_module};
+use super::driver::{self, Effects};
+use super::output::{self, Barrier};
+use super::pending::{Hold, Response};
+use super::{create_file, files, locks, reclaim, sticky_time, tree_connect, without_module};
 use crate::abi::smbd::{self, Fsp, Stat};
 use crate::abi::status::{SUCCESS, Status};
 use crate::abi::vfs::{self, Handle};
 use crate::abi::{tevent, version};
 use crate::connection::{self, deferred};
-use crate::self_fence::instance;
+use crate::self_fence::{self, instance};
 
 const TREE_CONNECT: &CStr = c"struct smbd_smb2_tree_connect_state";
 const PREVIOUS_SESSION: &CStr = c"struct smb2srv_session_close_previous_state";
 const CREATE: &CStr = c"struct smbd_smb2_create_state";
-const FLUSH: &CStr = c"struct smbd_smb2_flush_state";
+const CLOSE: &CStr = c"struct smbd_smb2_close_state";
+const READ: &CStr = c"struct smbd_smb2_read_state";
+const WRITE: &CStr = c"struct smbd_smb2_write_state";
+const QUERY_INFO: &CStr = c"struct smbd_smb2_getinfo_state";
+const QUERY_DIRECTORY: &CStr = c"struct smbd_smb2_query_directory_state";
 const LOCK: &CStr = c"struct smbd_smb2_lock_state";
 const IOCTL: &CStr = c"struct smbd_smb2_ioctl_state";
 const SET_INFO: &CStr = c"struct smbd_smb2_setinfo_state";
 
 /// The requests that fail if a sync fails, because their responses tell the client whether its data are safe.
-const ABOUT_DATA: [&CStr; 3] = [c"struct smbd_smb2_write_state", IOCTL, c"struct smbd_smb2_close_state"];
+const ABOUT_DATA: [&CStr; 3] = [WRITE, IOCTL, CLOSE];
+
+/// The requests whose responses can acknowledge or reveal a change of a file.
+const ABOUT_FILES: [&CStr; 8] = [CREATE, SET_INFO, READ, QUERY_INFO, QUERY_DIRECTORY, WRITE, IOCTL, CLOSE];
 
 thread_local! {
     /// The client handle on which Samba most recently called fstat. Samba calls fstat at the start of a
-    /// SET_INFO, so this identifies the handle that the request targets.
+    /// SET_INFO or QUERY_INFO, so this identifies the handle that the request targets.
     static EXAMINED: Cell<Option<Fsp<'static>>> = const { Cell::new(None) };
+    /// The request that Samba believes it has just completed, and that it is about to pass to
+    /// `tevent_req_post`.
+    static NOT_POSTED: Cell<Option<tevent::Request>> = const { Cell::new(None) };
 }
 
 /// Notes that Samba reads the metadata of a handle.
@@ -52,16 +68,15 @@ pub(super) unsafe extern "C" fn fstat(handle: Handle, fsp: Fsp, stat: *mut Stat)
     result
 }
 
-/// Runs when Samba completes a request. Syncs the request's changes, and reports any new handle state to the
-/// cluster. If the sync fails, a WRITE, IOCTL or CLOSE fails too ([`durability::sync_owed`]).
+/// Runs when Samba completes a request. Starts the syncs that the response needs, and meanwhile reports any
+/// new handle state to the cluster.
 ///
 /// # Safety
 ///
 /// The caller must meet the requirements of libtevent's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const c_char) {
-    let is_protecting =
-        create_file::is_in_progress() || reclaim::is_pending() || files::all(|files| !files.is_empty());
+    let is_protecting = create_file::is_in_progress() || reclaim::is_pending() || tree_connect::any();
     let kind = if is_protecting { request.kind() } else { c"" };
     if instance::current().is_some() && !tree_connect::any() && request.kind() == PREVIOUS_SESSION {
         tree_connect::client_reconnects();
@@ -69,27 +84,115 @@ unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const
     if instance::current().is_some() && version::is_unknown() {
         end_without_module(request.kind(), true);
     }
-    let synced = match durability::is_sync_owed() && (kind == CREATE || ABOUT_DATA.contains(&kind)) {
-        true => durability::sync_owed(ABOUT_DATA.contains(&kind)),
-        false => Ok(()),
-    };
+    let response = begin_response(request, kind, ABOUT_DATA.contains(&kind));
     if kind == CREATE {
         create_file::end_create();
         reclaim::end_create(SUCCESS);
     } else if kind == SET_INFO {
-        end_set_info();
-    } else if kind == FLUSH {
-        durability::end_flush();
+        end_set_info(response.as_ref());
     } else if kind == LOCK {
         // SAFETY: `kind` is the type of the request's state.
         unsafe { locks::report_before_response(request) };
     }
-    if let Err(error) = synced {
-        // SAFETY: the function accepts any error number.
-        return request.fail(unsafe { smbd::map_nt_error_from_unix(error) });
+    match response {
+        Some(response) if ABOUT_DATA.contains(&kind) && response.waits() => return hold(request, response),
+        Some(response) if ABOUT_DATA.contains(&kind) => return complete(request, response.error()),
+        Some(response) => hold_output(response, true),
+        None => {}
     }
     // SAFETY: the caller's arguments are passed through.
     unsafe { tevent::_tevent_req_done(request, location) }
+}
+
+/// Starts the syncs of the changes that a request has made or may have seen, and holds the output for the
+/// latter. Returns the response that waits for the former, or `None` for a request that is not about files.
+/// `takes_error` says whether the request will stay incomplete until that response is released.
+fn begin_response(request: tevent::Request, kind: &CStr, takes_error: bool) -> Option<Rc<Response>> {
+    if !ABOUT_FILES.contains(&kind) {
+        return None;
+    }
+    let Effects { mut changed, mut revealed, response } = driver::effects(mem::take);
+    // The states of READ, WRITE and IOCTL have their handle among the first members in all versions.
+    let handle = || request.first_words(4).find_map(|word| files::handle_at(word.addr()));
+    let written = [WRITE, IOCTL].contains(&kind).then(handle).flatten();
+    let is_strict = |file: &_| files::with(*file, |known| known.is_strict()) == Some(true);
+    changed.extend(written.map(|(_, file)| file).filter(is_strict));
+    if kind == READ {
+        revealed.extend(handle().map(|(_, file)| file));
+    } else if kind == QUERY_INFO {
+        revealed
+            .extend(EXAMINED.take().and_then(|fsp| files::handle_at(fsp.address())).map(|(_, file)| file));
+    } else if kind == QUERY_DIRECTORY {
+        files::all(|all| {
+            revealed.extend(all.iter().filter(|(_, it)| it.machine.is_busy()).map(|(file, _)| *file))
+        });
+    }
+    let response = response
+        .or_else(|| written.filter(|_| takes_error).map(|(fsp, _)| Response::through(fsp)))
+        .unwrap_or_default();
+    for &file in &changed {
+        driver::feed(file, |machine| machine.responds(Rc::clone(&response), Wait::Clients, takes_error));
+    }
+    let revealing = Rc::default();
+    for file in revealed {
+        match changed.contains(&file) {
+            true => {
+                driver::feed(file, |machine| machine.responds(Rc::clone(&revealing), Wait::Clients, false))
+            }
+            false => driver::reveal(file, &revealing),
+        }
+    }
+    hold_output(revealing, false);
+    Some(response)
+}
+
+/// Leaves a request incomplete until its response is released.
+fn hold(request: tevent::Request, response: Rc<Response>) {
+    let Some(hold) = Hold::request(request, complete) else { self_fence::end_process() };
+    if !request.has_callback() {
+        // Samba would otherwise send an interim response, and refuse the rest of a compound.
+        // SAFETY: in all versions, the states of `ABOUT_DATA` begin with their `struct smbd_smb2_request`.
+        request.first_words(1).for_each(|smb2| unsafe { smbd::smb2_request_set_async_internal(smb2, true) });
+        NOT_POSTED.set(Some(request));
+    }
+    response.hold(hold);
+}
+
+fn complete(request: tevent::Request, error: Option<Errno>) {
+    match error {
+        // SAFETY: the function accepts any error number.
+        Some(error) => request.fail(unsafe { smbd::map_nt_error_from_unix(error) }),
+        None => request.done(),
+    }
+}
+
+/// Holds all further output until `response` is released. See [`Hold::Output`].
+fn hold_output(response: Rc<Response>, acknowledges: bool) {
+    let wait_for_syncs = || driver::wait_for(|_| true);
+    if response.waits() {
+        if let Some(_barrier) = Barrier::raise(wait_for_syncs) {
+            return response.hold(Hold::Output { _barrier, acknowledges });
+        }
+        wait_for_syncs();
+    }
+    if response.waits() || (acknowledges && response.error().is_some()) {
+        output::discard();
+    }
+}
+
+/// Samba calls this function for a request that it has completed at once. If the request is held instead, the
+/// call must not run its callback.
+///
+/// # Safety
+///
+/// The caller must meet the requirements of libtevent's function of the same name.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn tevent_req_post(request: tevent::Request, events: tevent::Events) -> tevent::Request {
+    // SAFETY: the caller's arguments are passed through.
+    unsafe {
+        let is_held = NOT_POSTED.get() == Some(request) && tevent::tevent_req_is_in_progress(request);
+        if is_held { NOT_POSTED.take().unwrap_or(request) } else { tevent::tevent_req_post(request, events) }
+    }
 }
 
 /// Runs when Samba fails a request. If the request is a tree connect that the sidecar has refused, this
@@ -106,11 +209,15 @@ unsafe extern "C" fn _tevent_req_nterror(
     location: *const c_char,
 ) -> bool {
     let kind = if status == SUCCESS { c"" } else { request.kind() };
+    // A request that fails may have made some of its changes.
+    if let Some(response) = tree_connect::any().then(|| begin_response(request, kind, false)).flatten() {
+        hold_output(response, false);
+    }
     if kind == CREATE {
         create_file::end_create();
         reclaim::end_create(status);
     } else if kind == SET_INFO {
-        end_set_info();
+        end_set_info(None);
     } else if kind == LOCK && files::all(|files| !files.is_empty()) {
         // SAFETY: `kind` is the type of the request's state.
         unsafe { locks::report_before_response(request) };
@@ -141,12 +248,13 @@ struct AffectedOpen {
     state: HandleState,
 }
 
-/// Finishes a SET_INFO. Its changes are synced to the storage and committed to the cluster in parallel. For a
-/// dirty open, both the sync and the commit may be postponed.
-fn end_set_info() {
+/// Finishes a SET_INFO. Its changes are committed to the cluster while they are being synced. For a dirty
+/// open, the commit may be postponed.
+fn end_set_info(response: Option<&Rc<Response>>) {
     let affected = affected_opens();
     let mut changed_files = Vec::from_iter(files::RENAMED.take());
-    let mut after_sync = Vec::new();
+    changed_files.extend(affected.iter().map(|open| open.fsp.file_id()));
+    let mut requests = Vec::new();
     for open in affected.iter().filter(|open| open.state != open.before) {
         let file = open.fsp.file_id();
         // Never postpone the report if the handle had delete-on-close set before this SET_INFO, because the
@@ -156,22 +264,28 @@ fn end_set_info() {
             && !sticky_time::must_be_reported(open.fsp)
             && files::only_open(file).is_some()
             && deferred::postpone_handle(open.id, file.key(), open.state);
-        match is_postponed {
-            true => changed_files.push(file),
-            false => after_sync.push(Request::Handle { open: open.id, state: open.state }),
+        if !is_postponed {
+            requests.push(Request::Handle { open: open.id, state: open.state });
         }
     }
-    // `sync_owed` also sends the postponed reports. Its result can be ignored, because it saves any error for
-    // the next FLUSH or CLOSE.
-    let _ = durability::sync_owed(false);
     for file in changed_files.into_iter().filter(|file| !files::is_announced_dirty(*file)) {
         deferred::send_for(&file.key());
     }
     for open in affected.iter().filter(|open| sticky_time::must_be_reported(open.fsp)) {
         sticky_time::report(open.fsp);
     }
-    for request in after_sync {
+    for request in requests {
         connection::ask(&request);
+    }
+    // After a failover, the file is deleted unless a local program has saved it since. That can be told only
+    // of a file at rest.
+    let is_marked = |open: &&AffectedOpen| open.state.has_marked_file && !open.before.has_marked_file;
+    for (open, response) in affected.iter().filter(is_marked).zip(response.into_iter().cycle()) {
+        let file = open.fsp.file_id();
+        if files::with(file, |known| known.is_strict() && known.machine.needs_ticks()) == Some(true) {
+            driver::settle(open.fsp);
+            driver::feed(file, |machine| machine.responds(Rc::clone(response), Wait::Everything, false));
+        }
     }
 }
 

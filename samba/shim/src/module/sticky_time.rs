@@ -9,9 +9,10 @@
 //! As a limitation, the restored time can overwrite a time that was set through another handle in the last
 //! second before a failover.
 
-use super::durability::{self, Change};
-use super::stamp::Found;
-use super::{files, sync};
+use durability::Change;
+
+use super::driver::{self, Changing};
+use super::{files, stamp, sync};
 use crate::abi::smbd::{FileTimes, Flag, Fsp, TIME_OMITTED};
 use crate::abi::syslog::Problem;
 use crate::abi::{release, vfs};
@@ -22,7 +23,7 @@ const NS_PER_S: i64 = 1_000_000_000;
 /// was a write. Returns `None` for other handles, and before Samba 4.23.
 fn write_time(fsp: Fsp) -> Option<(i64, bool)> {
     let is_sticky = !release::current().layout.delays_write_time && fsp.has(Flag::WriteTimeForced);
-    let stamp = is_sticky.then(|| Found::of(fsp)).flatten()?.stamp;
+    let stamp = is_sticky.then(|| stamp::of(fsp)).flatten()?.stamp;
     Some((stamp.write_time_ns, stamp.write_time_ns == stamp.change_time_ns))
 }
 
@@ -39,22 +40,23 @@ pub(super) fn before_write(fsp: Fsp) {
         return;
     };
     let is_new = files::with(fsp.file_id(), |known| {
-        let is_at_rest = known.writing == 0 && known.waiting.is_empty() && known.group.running == 0;
-        is_at_rest && known.write_time_ns.replace(time_ns) != Some(time_ns)
+        !known.machine.has_change_in_flight() && known.write_time_ns.replace(time_ns) != Some(time_ns)
     });
     if is_new == Some(true) {
-        durability::settle_now(fsp);
+        driver::feed(fsp.file_id(), |machine| machine.reports_times());
     }
 }
 
 /// Whether the shim must report the file's write time to the cluster before it reports that the handle's
-/// write time is sticky. That is necessary in two cases:
+/// write time is sticky. A dirty open reports its time when it becomes clean. For other opens, it is
+/// necessary in two cases:
 ///
 /// - The sticky time that the client has set equals the time of its last write. If that time were not
 ///   reported, a reclaim would mistake it for the result of an interrupted write.
 /// - The file may be on CephFS, which can lose the time. A reclaim can restore only a time that was reported.
 pub(super) fn must_be_reported(fsp: Fsp) -> bool {
-    matches!(write_time(fsp), Some((_, true))) || may_be_lost(fsp)
+    !files::is_announced_dirty(fsp.file_id())
+        && (matches!(write_time(fsp), Some((_, true))) || may_be_lost(fsp))
 }
 
 fn may_be_lost(fsp: Fsp) -> bool {
@@ -64,7 +66,7 @@ fn may_be_lost(fsp: Fsp) -> bool {
 /// Reports the file's write time to the cluster. Call this if [`must_be_reported`] returns true.
 pub(super) fn report(fsp: Fsp) {
     if may_be_lost(fsp) {
-        durability::settle_now(fsp);
+        driver::feed(fsp.file_id(), |machine| machine.reports_times());
     }
     before_write(fsp);
 }
@@ -87,12 +89,12 @@ pub(super) fn restore(fsp: Fsp, reported_ns: i64, by_storage: bool) {
     // Clear the cached time first, because Samba skips the call if the new time equals the cached time.
     let cached = fsp.name().stat().mtime;
     fsp.name().set_write_time(omitted);
-    durability::before_change(fsp.file_id(), Change::Metadata);
+    let changing = Changing::begin(fsp.conn(), fsp.file_id(), Change::Metadata);
     // SAFETY: the file is open. Samba writes to `times` only if `mtime` or `atime` is omitted.
     let set = || unsafe { vfs::smb_vfs_call_fntimes(fsp.conn().top().next(), fsp, &times) == 0 };
     // Retry as root, because `dos filetimes` lets a client set the time of a file that it does not own.
     let is_set = set() || sync::as_root(set);
-    durability::after_change(fsp.file_id(), Change::Metadata);
+    changing.end();
     fsp.name().set_write_time(if is_set { mtime } else { cached });
     if !is_set {
         Problem::WriteTimeLost.log_once();

@@ -1,215 +1,141 @@
 //! Syncs files and directories, regardless of Samba's option `strict sync`.
 //!
-//! | who waits | how it runs |
+//! | storage | how a sync runs |
 //! |---|---|
-//! | an asynchronous request | through the share's modules, in `smbd`'s event loop ([`Plan::start`]) |
-//! | the whole process | fsync(2) in threads, or else Samba's own blocking sync ([`Plan::run_during`]) |
-//! | nobody | fsync(2) of duplicated descriptors, which may outlive the tree connect ([`Detached`]) |
+//! | of the kernel | fsync(2) of [`Duplicates`] of the descriptors, in threads |
+//! | `vfs_ceph`, `vfs_glusterfs` | through the share's modules, in `smbd`'s event loop ([`Plan::start`]) |
+//! | any, if the above is not possible | while the process waits ([`Plan::run`]) |
 //!
 //! This library has no event loop of its own, because the share's other VFS modules may assume that they are
 //! always called from the event loop of `smbd`.
 //!
-//! Limitation: with `vfs_ceph` and `vfs_glusterfs`, a sync cannot run in the background. The client is
-//! blocked until the sync has finished.
+//! Limitation: with `vfs_ceph` and `vfs_glusterfs`, the process goes on only during the syncs of a WRITE, a
+//! FLUSH or an IOCTL. Samba panics if a tree connect ends during a sync for which no request waits.
 
 use std::cell::{Cell, RefCell};
 use std::ffi::{CStr, CString, c_int};
 use std::mem::ManuallyDrop;
 use std::os::fd::{AsRawFd, RawFd};
-use std::rc::{Rc, Weak};
-use std::sync::Arc;
-use std::thread::{self, JoinHandle};
-use std::{fs, ptr};
+use std::os::unix::fs::OpenOptionsExt;
+use std::rc::Rc;
+use std::{fs, ptr, thread};
+
+use durability::SyncResult;
 
 use super::unsynced::{self, Changes, Part};
-use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Name};
+use crate::abi::errno;
+use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Name, Stat};
 use crate::abi::status::{self, Status};
 use crate::abi::tevent::{Events, Frame, Request};
 use crate::abi::vfs::{self, AioState, OpenHow};
-use crate::abi::{Opaque, errno};
 use crate::self_fence::without_signals;
-
-/// The result of a sync; an error is an `errno`.
-pub(super) type Synced = Result<(), c_int>;
-
-/// A pseudo `errno` for a sync that could not be fully started, for example because the process ran out of
-/// descriptors. It is not passed on to the client, because the storage itself has not failed.
-pub(super) const NOT_STARTED: c_int = -1;
-
-/// The state of an asynchronous operation of this module.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Outcome {
-    /// The return value of the operation, which is -1 after an error.
-    pub(super) result: isize,
-    pub(super) aio: AioState,
-}
-
-/// An asynchronous operation that completes only after a sync.
-pub(super) struct Waiter {
-    request: Request,
-    /// The handle of the operation. Samba keeps it open as long as the request exists.
-    pub(super) fsp: Fsp<'static>,
-    /// Tells whether `request` still exists. Samba frees its pending requests when it loses the connection to
-    /// the client.
-    exists: Weak<()>,
-}
-
-impl Waiter {
-    /// Creates a waiter for `request`, whose state must be an [`Outcome`]. Returns `None` if there is not
-    /// enough memory.
-    pub(super) fn new(request: Request, fsp: Fsp) -> Option<Self> {
-        let exists = Rc::new(());
-        // SAFETY: the handle is used only while the request exists.
-        let fsp = unsafe { fsp.kept() };
-        let waiter = Self { request, fsp, exists: Rc::downgrade(&exists) };
-        request.keep(exists).map(|_| waiter)
-    }
-
-    pub(super) fn exists(&self) -> bool {
-        self.exists.strong_count() > 0
-    }
-
-    pub(super) fn set_outcome(&self, outcome: Outcome) {
-        if self.exists() {
-            // SAFETY: the request exists, and its state is an `Outcome`.
-            unsafe { self.request.state::<Outcome>().write(outcome) };
-        }
-    }
-
-    /// Makes the event loop `events` complete the operation later. Use this if `request` has not been
-    /// returned to Samba yet, because until then it has no completion callback.
-    pub(super) fn finish_in(self, events: Events) {
-        self.request.post(events);
-    }
-
-    /// Completes the operation, with an error if the sync has failed. Samba then responds to its client.
-    pub(super) fn finish(self, synced: Synced) {
-        if let Err(error) = synced {
-            self.set_outcome(Outcome { result: -1, aio: AioState { error, duration_ns: 0 } });
-        }
-        if self.exists() {
-            self.request.done();
-        }
-    }
-}
 
 /// The files and directories that one sync covers.
 #[derive(Default)]
 pub(super) struct Plan {
-    /// The clients' own handles that are to be synced.
-    pub(super) handles: Vec<Fsp<'static>>,
+    /// Samba's own handles that are to be synced.
+    handles: Vec<Fsp<'static>>,
     /// Handles that were opened for this sync.
     opened: Vec<Fsp<'static>>,
+    /// Files that were opened for this sync without Samba.
+    reopened: Vec<fs::File>,
+    directories: Vec<(Conn<'static>, CString)>,
     changes: Vec<Changes>,
-    /// The `errno` of a failure while the plan was prepared. It makes the sync fail.
-    error: Option<c_int>,
+    /// A failure while the plan was prepared. The sync can have no better result.
+    failure: Option<SyncResult>,
 }
 
 impl Plan {
-    /// Plans a sync of a handle's file, and of the directories on its path whose entries have changed.
-    pub(super) fn of_file(fsp: Fsp, other_directories: &[CString]) -> Self {
-        // SAFETY: the plan is run or started before the current callback returns. If it runs asynchronously,
-        // `start` makes any CLOSE of the handle wait for it.
-        let fsp = unsafe { fsp.kept() };
-        let conn = fsp.conn();
-        let path = fsp.name().path();
-        let mut plan = Self::default();
-        plan.changes.extend(unsynced::changes(fsp.file_id(), Part::Inode));
-        let entry = unsynced::changes(fsp.file_id(), Part::Entry);
-        if fsp.has(Flag::Pathref) || entry.is_some() || !other_directories.is_empty() {
-            // SAFETY: the connection exists. Samba makes the same call for each request.
-            unsafe { smbd::chdir_current_service(conn) };
-        }
-        let mut directories = other_directories.to_vec();
-        let (mut directory, name) = split(path);
-        match fsp.has(Flag::Pathref) {
-            // A symbolic link, a socket or a device has nothing to sync but its directory entry.
-            true if ![libc::S_IFREG, libc::S_IFDIR].contains(&(fsp.name().stat().mode & libc::S_IFMT)) => {}
-            true => {
-                plan.open(conn, &directory, &name);
-                // If the file could not be opened, for example because another process has renamed it, its
-                // changes must not count as synced.
-                if plan.opened.is_empty() {
-                    plan.changes.clear();
-                }
-            }
-            false => plan.handles.push(fsp),
-        }
-        if let Some(entry) = entry {
-            plan.changes.push(entry);
-            directories.push(directory.clone());
-            // The directories on the file's path may be newly created too. So walk up the path, and if a
-            // directory's own entry is unsynced, add its parent directory to the plan.
-            while directory.as_c_str() != CURRENT {
-                let entry = id_of(conn, &directory).and_then(|id| unsynced::changes(id, Part::Entry));
-                directory = split(&directory).0;
-                directories.extend(entry.is_some().then(|| directory.clone()));
-                plan.changes.extend(entry);
+    /// Adds a handle's file, and the directories on its path whose entries have changed. The plan must be
+    /// run, started or duplicated before the current callback returns.
+    pub(super) fn add_file(&mut self, fsp: Fsp<'static>) {
+        let (conn, file) = (fsp.conn(), fsp.file_id());
+        let (mut directory, name) = split(fsp.name().path());
+        let entry = unsynced::changes(file, Part::Entry);
+        let changes = [Part::Inode, Part::Times].map(|part| unsynced::changes(file, part));
+        // A symbolic link, a socket, a device or a deleted file has nothing to sync but its directory entry.
+        let has_contents = [libc::S_IFREG, libc::S_IFDIR].contains(&(fsp.name().stat().mode & libc::S_IFMT));
+        if has_contents && !is_deleted(fsp) {
+            if !fsp.has(Flag::Pathref) {
+                self.handles.push(fsp);
+            } else if let Some(file) = reopen(fsp) {
+                self.reopened.push(file);
+            } else if !self.open(conn, &directory, &name) {
+                // Another process has renamed the file.
+                self.failure = self.failure.max(Some(SyncResult::NotStarted));
             }
         }
-        directories.sort();
-        directories.dedup();
-        directories.iter().for_each(|directory| plan.open(conn, directory, CURRENT));
-        plan
-    }
-
-    /// Plans a sync of the directory that contains a handle's file, or contained it until its deletion.
-    pub(super) fn of_directory_with(fsp: Fsp) -> Self {
-        let mut plan = Self::default();
-        // SAFETY: the connection exists, and the plan is run or started before the current callback returns.
-        unsafe {
-            smbd::chdir_current_service(fsp.conn());
-            plan.open(fsp.conn().kept(), &split(fsp.name().path()).0, CURRENT);
+        self.changes.extend(changes.into_iter().flatten());
+        let Some(entry) = entry else { return };
+        self.changes.push(entry);
+        self.add_directory(conn, &directory);
+        // The directories on the file's path may be newly created too. So walk up the path, and if a
+        // directory's own entry is unsynced, add its parent directory to the plan.
+        while directory.as_c_str() != CURRENT {
+            let entry = id_of(conn, &directory).and_then(|id| unsynced::changes(id, Part::Entry));
+            directory = split(&directory).0;
+            if let Some(entry) = entry {
+                self.changes.push(entry);
+                self.add_directory(conn, &directory);
+            }
         }
-        plan
     }
 
-    /// Adds a named stream of the file to the plan. Some streams cannot be synced through the VFS modules,
-    /// and are not added. If such a stream is stored as a separate file, this function syncs that file at
-    /// once. If it is stored as an extended attribute, it needs no sync of its own, because syncing the base
-    /// file includes it.
-    pub(super) fn add_stream(&mut self, stream: Fsp) {
-        // With `fruit:metadata = stream`, `vfs_fruit` panics if this stream is synced.
-        const FINDER_INFO: &[u8] = b":AFP_AfpInfo";
-        let start = stream.name().stream().and_then(|name| name.to_bytes().get(..FINDER_INFO.len()));
-        if !start.is_some_and(|start| start.eq_ignore_ascii_case(FINDER_INFO)) && !needs_main_loop(stream) {
-            // SAFETY: the plan is run or started before the current callback returns, and `start` makes any
-            // CLOSE of the stream wait for the sync.
-            let stream = unsafe { stream.kept() };
+    /// Adds a directory, unless the plan has it.
+    pub(super) fn add_directory(&mut self, conn: Conn<'static>, path: &CStr) {
+        if !self.directories.iter().any(|known| (known.0, &*known.1) == (conn, path)) {
+            self.directories.push((conn, path.into()));
+            self.open(conn, path, CURRENT);
+        }
+    }
+
+    /// Adds a named stream, unless the sync of its base file includes it because it is an extended attribute.
+    pub(super) fn add_stream(&mut self, stream: Fsp<'static>) {
+        let is_called = |name: &[u8]| {
+            let start = stream.name().stream().and_then(|own| own.to_bytes().get(..name.len()));
+            start.is_some_and(|start| start.eq_ignore_ascii_case(name))
+        };
+        // With `fruit:metadata = stream`, `vfs_fruit` panics if the Finder info is synced through it.
+        let is_attribute = is_called(b":AFP_AfpInfo")
+            || (stream.conn().has_module(c"streams_xattr") && !is_called(b":AFP_Resource"));
+        if stream.kernel_descriptor().is_some() || !(is_attribute || needs_main_loop(stream)) {
             self.handles.push(stream);
-        } else if let Some(Err(error)) = stream.duplicate().map(|file| file.sync_all()) {
-            self.error = Some(error.raw_os_error().unwrap_or(libc::EIO));
         }
     }
 
-    /// Opens a file or directory and adds it to the plan. Skips it if it no longer exists.
-    fn open(&mut self, conn: Conn<'static>, directory: &CStr, name: &CStr) {
-        match open(conn, directory, name) {
+    /// Opens a file or directory and adds it to the plan. Returns false if it no longer exists.
+    fn open(&mut self, conn: Conn<'static>, directory: &CStr, name: &CStr) -> bool {
+        // SAFETY: the connection exists. Samba makes the same call for each request.
+        let enter = || unsafe { smbd::chdir_current_service(conn) };
+        match if enter() || as_root(enter) { open(conn, directory, name) } else { Err(libc::EACCES) } {
             Ok(fsp) => self.opened.push(fsp),
-            Err(libc::ENOENT) => {}
-            Err(libc::EMFILE | libc::ENFILE | libc::ENOMEM | libc::EACCES) => {
-                self.error.get_or_insert(NOT_STARTED);
-            }
-            Err(error) => self.error = Some(error),
+            Err(libc::ENOENT) => return false,
+            // A failed lookup does not show that the storage has lost data.
+            Err(_) => self.failure = self.failure.max(Some(SyncResult::NotStarted)),
         }
+        true
     }
 
-    /// Starts the sync as a talloc child of `parent`. `done` is called from the event loop, or at once if
-    /// there is nothing to sync. If Samba cancels the sync by freeing `parent`, `done` is never called.
-    pub(super) fn start(self, parent: Opaque, events: Events, done: impl FnOnce(Synced) + 'static) {
+    /// Whether the plan uses no handle of Samba's but `fsp`, and so can be [started](Self::start) for a
+    /// request of that handle.
+    pub(super) fn is_only_of(&self, fsp: Fsp) -> bool {
+        self.handles == [fsp]
+            && self.reopened.is_empty()
+            && self.opened.iter().all(|opened| opened.conn() == fsp.conn())
+    }
+
+    /// Starts the sync through the share's modules. `done` is called from the event loop. If Samba cancels
+    /// the sync, `done` is dropped instead. No handle of the plan may be closing.
+    pub(super) fn start(self, events: Events, done: impl FnOnce(SyncResult) + 'static) {
         let all: Vec<_> = self.handles.iter().chain(&self.opened).copied().collect();
-        let request = Request::new(parent, 0_u8);
-        // Register the sync with each handle, so that a CLOSE of the handle waits for the sync. Skip any
-        // handle that is already closing. The CLOSE of such a handle is waiting for the operation that caused
-        // this sync. When that operation ends, Samba would panic if the sync were still registered with the
-        // handle.
-        for (fsp, request) in
-            self.handles.iter().filter(|fsp| !fsp.has(Flag::Closing)).zip(request.iter().cycle())
-        {
+        let request = Request::new(ptr::null_mut(), 0_u8);
+        // Register the sync with each handle, so that a CLOSE of the handle waits for the sync.
+        for (fsp, request) in self.handles.iter().zip(request.iter().cycle()) {
             // SAFETY: the handle and the request exist.
             unsafe { smbd::aio_add_req_to_fsp(*fsp, *request) };
         }
-        let job = Rc::new(Job { error: Cell::new(self.error), plan: self, request, done: Box::new(done) });
+        let result = Cell::new(self.failure.unwrap_or(SyncResult::Done));
+        let job = Rc::new(Job { result, plan: self, request, done: Box::new(done) });
         for fsp in all {
             // SAFETY: the file is open.
             let part = request.and_then(|request| unsafe {
@@ -217,7 +143,7 @@ impl Plan {
             });
             let of_part = Rc::clone(&job);
             if part.and_then(|part| part.then(move |part| of_part.part_has_ended(part))).is_none() {
-                job.error.set(Some(libc::ENOMEM));
+                job.result.set(job.result.get().max(SyncResult::NotStarted));
             }
         }
         job.finish_if_last();
@@ -225,47 +151,61 @@ impl Plan {
 
     /// Duplicates the descriptors of the planned files, so that the sync can outlive Samba's handles. Returns
     /// the plan itself as `Err` if that fails, for example because a file has no kernel descriptor.
-    pub(super) fn duplicate(self) -> Result<Duplicates, Self> {
+    pub(super) fn duplicate(self) -> Result<Duplicates, Box<Self>> {
         let files: Option<Vec<_>> =
             self.handles.iter().chain(&self.opened).map(|fsp| fsp.duplicate()).collect();
-        let Some(files) = files.filter(|_| self.error.is_none()) else { return Err(self) };
+        let Some(mut files) = files.filter(|_| self.failure.is_none()) else { return Err(Box::new(self)) };
         self.opened.into_iter().for_each(close);
+        files.extend(self.reopened);
         Ok(Duplicates { files, changes: self.changes })
     }
 
     /// Syncs, and blocks until that is done.
-    pub(super) fn run(self) -> Synced {
-        self.run_during(|| ()).1
-    }
-
-    /// Like [`Self::run`], but also runs `meanwhile`. Files with a kernel descriptor are synced in threads
-    /// while `meanwhile` runs. Other files are synced after it has returned.
-    pub(super) fn run_during<R>(self, meanwhile: impl FnOnce() -> R) -> (R, Synced) {
-        let mut threads = Vec::new();
-        let mut others = Vec::new();
+    pub(super) fn run(self) -> SyncResult {
+        let mut descriptors = Vec::from_iter(self.reopened.iter().map(AsRawFd::as_raw_fd));
+        let mut result = self.failure.unwrap_or(SyncResult::Done);
         for &fsp in self.handles.iter().chain(&self.opened) {
-            // The descriptor stays open, because Samba handles no request until the thread is joined.
             match fsp.kernel_descriptor() {
-                Some(descriptor) if fsp.name().stream().is_none() => {
-                    threads.push((descriptor, spawn("sync", move || fsync(descriptor))))
-                }
-                _ => others.push(fsp),
+                Some(descriptor) => descriptors.push(descriptor),
+                None => result = result.max(sync_through_modules(fsp)),
             }
         }
-        let result = meanwhile();
-        let mut synced = Ok(());
-        for fsp in others {
-            synced = synced.and(sync_through_modules(fsp));
-        }
-        for (descriptor, thread) in threads {
-            synced = synced.and(thread.map_or_else(|| fsync(descriptor), join));
-        }
-        synced = synced.and(self.error.map_or(Ok(()), Err));
+        let result = result.max(fsync_together(&descriptors));
+        self.finish(result)
+    }
+
+    /// Closes what was opened for the plan, without a sync.
+    pub(super) fn abandon(self) {
+        self.finish(SyncResult::NotStarted);
+    }
+
+    fn finish(self, result: SyncResult) -> SyncResult {
         self.opened.into_iter().for_each(close);
-        if synced.is_ok() {
+        if result == SyncResult::Done {
             self.changes.into_iter().for_each(Changes::are_synced);
         }
-        (result, synced)
+        result
+    }
+}
+
+/// Opens the file of a pathref handle for a sync, whatever name it has now.
+fn reopen(fsp: Fsp) -> Option<fs::File> {
+    let path = format!("/proc/self/fd/{}", fsp.kernel_descriptor()?);
+    let open = || fs::File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&path).ok();
+    open().or_else(|| as_root(open))
+}
+
+/// Whether a file has lost its last name, and that is not synced.
+pub(super) fn is_deleted(fsp: Fsp) -> bool {
+    // We cannot test the handle's delete-on-close flag, because Samba has already cleared it.
+    if unsynced::changes(fsp.file_id(), Part::Entry).is_none() {
+        return false;
+    }
+    let mut stat = Stat::zeroed();
+    // SAFETY: the file is open, and `stat` is writable.
+    match unsafe { vfs::smb_vfs_call_fstat(fsp.conn().top().next(), fsp, &raw mut stat) } {
+        0 => stat.nlink == 0,
+        _ => [libc::ENOENT, libc::ESTALE].contains(&errno()),
     }
 }
 
@@ -289,63 +229,69 @@ pub(super) fn is_own() -> bool {
 
 /// Syncs a file through the share's VFS modules, with the blocking function that `smbd` uses for
 /// `sync always`.
-fn sync_through_modules(fsp: Fsp<'static>) -> Synced {
-    if needs_main_loop(fsp) {
-        return Err(NOT_STARTED);
+fn sync_through_modules(fsp: Fsp<'static>) -> SyncResult {
+    if needs_main_loop(fsp) || bind_to_main_loop(fsp.conn()).is_none() {
+        return SyncResult::NotStarted;
     }
-    bind_to_main_loop(fsp.conn())?;
     IS_BLOCKING.set(true);
     // SAFETY: the file is open.
-    let synced = result_of(unsafe { smbd::smb_vfs_fsync_sync(fsp) });
+    let result = result_of(unsafe { smbd::smb_vfs_fsync_sync(fsp) }, errno());
     IS_BLOCKING.set(false);
-    // Running out of descriptors is not a storage error: it means that Samba could not create its temporary
-    // event loop.
-    synced.map_err(|error| if [libc::EMFILE, libc::ENFILE].contains(&error) { NOT_STARTED } else { error })
+    match result {
+        // This is not a storage error: Samba could not create its temporary event loop.
+        SyncResult::Failed(libc::EMFILE | libc::ENFILE) => SyncResult::NotStarted,
+        result => result,
+    }
 }
 
 /// Ties the VFS module `ceph_new` to Samba's main event loop, by starting an fsync of the share's root in
 /// that loop. `ceph_new` remembers the event loop of its first asynchronous call, and completes all later
 /// reads and writes in that loop. Without this function, the first call could come from Samba's blocking
 /// sync, which uses a temporary event loop.
-fn bind_to_main_loop(conn: Conn<'static>) -> Synced {
+fn bind_to_main_loop(conn: Conn<'static>) -> Option<()> {
     if BOUND.with(|bound| bound.borrow().contains(&conn)) || !conn.has_module(c"ceph_new") {
-        return Ok(());
+        return Some(());
     }
-    let events = Events::main().ok_or(NOT_STARTED)?;
+    let events = Events::main()?;
     // SAFETY: the connection exists. Samba makes the same call for each request.
     unsafe { smbd::chdir_current_service(conn) };
-    let root = open(conn, CURRENT, CURRENT).map_err(|_| NOT_STARTED)?;
+    let root = open(conn, CURRENT, CURRENT).ok()?;
     let frame = Frame::new();
     // SAFETY: `root` is an open handle. `ceph_new` finishes the sync before this call returns, so it is safe
     // to free `request` straight away by dropping `frame`.
     let request = unsafe { vfs::smb_vfs_call_fsync_send(conn.top().next(), frame.as_parent(), events, root) };
     drop(frame);
     close(root);
-    request.ok_or(NOT_STARTED)?;
+    request?;
     BOUND.with(|bound| bound.borrow_mut().push(conn));
-    Ok(())
+    Some(())
 }
 
-fn fsync(descriptor: RawFd) -> Synced {
+/// Syncs all descriptors at the same time, and blocks until that is done.
+fn fsync_together(descriptors: &[RawFd]) -> SyncResult {
     // SAFETY: the call takes no pointers.
-    result_of(unsafe { libc::fsync(descriptor) })
+    let fsync = |descriptor| result_of(unsafe { libc::fsync(descriptor) }, errno());
+    let Some((&first, others)) = descriptors.split_first() else { return SyncResult::Done };
+    thread::scope(|scope| {
+        let spawn = |&it| without_signals(|| thread::Builder::new().spawn_scoped(scope, move || fsync(it)));
+        let threads = Vec::from_iter(others.iter().map(spawn));
+        let results = threads.into_iter().zip(others).map(|(thread, &descriptor)| match thread {
+            Ok(thread) => thread.join().unwrap_or(SyncResult::Failed(libc::EIO)),
+            Err(_) => fsync(descriptor),
+        });
+        results.fold(fsync(first), SyncResult::max)
+    })
 }
 
-/// Converts the return value of a sync call, together with `errno`, into a result.
-pub(super) fn result_of(returned: c_int) -> Synced {
-    match errno() {
-        error if returned == 0 || is_unsupported(error) => Ok(()),
-        0 => Err(libc::EIO),
-        error => Err(error),
+/// Converts the return value of a sync call and its `errno` into a result.
+pub(super) fn result_of(returned: c_int, error: c_int) -> SyncResult {
+    match error {
+        _ if returned == 0 => SyncResult::Done,
+        // Some file systems cannot sync directories, because their directory changes are synchronous anyway.
+        libc::EINVAL | libc::ENOTSUP => SyncResult::Done,
+        0 => SyncResult::Failed(libc::EIO),
+        error => SyncResult::Failed(error),
     }
-}
-
-fn spawn(name: &str, sync: impl FnOnce() -> Synced + Send + 'static) -> Option<JoinHandle<Synced>> {
-    without_signals(|| thread::Builder::new().name(name.to_owned()).spawn(sync)).ok()
-}
-
-fn join(thread: JoinHandle<Synced>) -> Synced {
-    thread.join().unwrap_or(Err(libc::EIO))
 }
 
 /// Whether the share has a VFS module that completes its I/O only in Samba's main event loop.
@@ -360,8 +306,9 @@ pub(super) struct Duplicates {
 }
 
 impl Duplicates {
-    pub(super) fn with(mut self, file: Option<fs::File>) -> Self {
-        self.files.extend(file);
+    pub(super) fn join(mut self, other: Self) -> Self {
+        self.files.extend(other.files);
+        self.changes.extend(other.changes);
         self
     }
 
@@ -370,40 +317,12 @@ impl Duplicates {
     }
 
     /// Syncs all files, and blocks until that is done.
-    pub(super) fn sync(&self) -> Synced {
-        self.files.iter().try_for_each(|file| fsync(file.as_raw_fd()))?;
-        self.changes.iter().copied().for_each(Changes::are_synced);
-        Ok(())
-    }
-}
-
-/// A sync that runs independently of Samba.
-pub(super) enum Detached {
-    Running(JoinHandle<Synced>),
-    Ended(Synced),
-}
-
-impl Detached {
-    /// Runs `sync` in a new thread. If no thread can be created, it runs in the calling thread instead.
-    pub(super) fn start(sync: impl Fn() -> Synced + Send + Sync + 'static) -> Self {
-        let sync = Arc::new(sync);
-        let in_thread = Arc::clone(&sync);
-        spawn(shim_protocol::BACKGROUND_SYNC_THREAD, move || in_thread())
-            .map_or_else(|| Self::Ended(sync()), Self::Running)
-    }
-
-    pub(super) fn has_ended(&self) -> bool {
-        match self {
-            Self::Running(thread) => thread.is_finished(),
-            Self::Ended(_) => true,
+    pub(super) fn sync(self) -> SyncResult {
+        let result = fsync_together(&Vec::from_iter(self.files.iter().map(AsRawFd::as_raw_fd)));
+        if result == SyncResult::Done {
+            self.changes.into_iter().for_each(Changes::are_synced);
         }
-    }
-
-    pub(super) fn wait(self) -> Synced {
-        match self {
-            Self::Running(thread) => join(thread),
-            Self::Ended(synced) => synced,
-        }
+        result
     }
 }
 
@@ -414,39 +333,28 @@ struct Job {
     plan: Plan,
     /// The talloc parent of the individual fsync requests.
     request: Option<Request>,
-    error: Cell<Option<c_int>>,
-    done: Box<dyn FnOnce(Synced)>,
+    result: Cell<SyncResult>,
+    done: Box<dyn FnOnce(SyncResult)>,
 }
 
 impl Job {
     fn part_has_ended(self: Rc<Self>, part: Request) {
         let mut aio = AioState::default();
         // SAFETY: the request has ended.
-        if unsafe { vfs::smb_vfs_call_fsync_recv(part, &mut aio) } != 0 && !is_unsupported(aio.error) {
-            self.error.set(Some(if aio.error == 0 { libc::EIO } else { aio.error }));
-        }
+        let returned = unsafe { vfs::smb_vfs_call_fsync_recv(part, &mut aio) };
+        self.result.set(self.result.get().max(result_of(returned, aio.error)));
         self.finish_if_last();
     }
 
     /// Drops this reference to the job. The last reference completes the sync.
     fn finish_if_last(self: Rc<Self>) {
-        let Some(Self { plan, request, error, done }) = Rc::into_inner(self) else { return };
+        let Some(Self { plan, request, result, done }) = Rc::into_inner(self) else { return };
         if let Some(request) = request {
             // SAFETY: all fsync requests that are talloc children of this request have ended.
             unsafe { request.free() };
         }
-        plan.opened.into_iter().for_each(close);
-        if error.get().is_none() {
-            plan.changes.into_iter().for_each(Changes::are_synced);
-        }
-        done(error.get().map_or(Ok(()), Err));
+        done(plan.finish(result.get()));
     }
-}
-
-/// Whether the error means that the file system does not support this sync. Some file systems cannot sync
-/// directories, because their directory changes are synchronous anyway.
-fn is_unsupported(error: c_int) -> bool {
-    [libc::EINVAL, libc::ENOTSUP].contains(&error)
 }
 
 /// The current directory, which is also the path of the share's root.

@@ -2,8 +2,8 @@
 //!
 //! A client may read unsynced changes through its own durable open, and cache the data. If a power cut then
 //! undid the changes, the client would reclaim its lease and keep using a stale cache. So if a file is
-//! tracked here as unsynced, the shim syncs it when a client opens it with a durable handle. Other files are
-//! not synced, so merely reading them costs nothing extra.
+//! tracked here as unsynced, a `strict` share syncs it before a response reveals it, and a `relaxed` share
+//! marks a new durable open of it as dirty. Other files are not synced, so merely reading them costs nothing.
 //!
 //! The unsynced files are kept in a hash table, in memory that all processes of this `smbd` share. Each slot
 //! holds a tag that identifies a file, and the time of that file's last change. If two files collide in a
@@ -42,8 +42,10 @@ pub(super) enum Part {
     Inode,
     /// Its entry in its directory.
     Entry,
-    /// Its data or metadata, in a process without a durable open of it. No sync clears this mark.
-    WithoutDurableOpen,
+    /// Only its times, through a change that no response acknowledges.
+    Times,
+    /// Not a change, but a mark of [`super::evictions`]. No sync clears it.
+    FutureTime,
 }
 
 /// A snapshot of a file's unsynced changes, taken before a sync.
@@ -58,19 +60,14 @@ pub(super) struct Changes {
 /// Creates the shared table of unsynced files. This must be called before the first fork. If the table cannot
 /// be created, every file counts as unsynced.
 pub(super) fn start() {
-    if let Some(table) = shared_table(SLOTS) {
-        let _ = TABLE.set(table);
-    }
-}
-
-/// Allocates a zeroed table that this process shares with all children that it forks afterwards.
-pub(super) fn shared_table(len: usize) -> Option<&'static [AtomicU64]> {
     let access = libc::PROT_READ | libc::PROT_WRITE;
     let flags = libc::MAP_SHARED | libc::MAP_ANONYMOUS;
     // SAFETY: the mapping is new, filled with zeros, and never unmapped.
     unsafe {
-        let address = libc::mmap(ptr::null_mut(), len * size_of::<u64>(), access, flags, -1, 0);
-        (address != libc::MAP_FAILED).then(|| std::slice::from_raw_parts(address.cast(), len))
+        let address = libc::mmap(ptr::null_mut(), SLOTS * size_of::<u64>(), access, flags, -1, 0);
+        if address != libc::MAP_FAILED {
+            let _ = TABLE.set(std::slice::from_raw_parts(address.cast(), SLOTS));
+        }
     }
 }
 
@@ -97,14 +94,16 @@ pub(super) fn changes(file: FileId, part: Part) -> Option<Changes> {
         .then_some(Changes { slot: Some(slot), value: is_own.then_some(value) })
 }
 
-/// Whether a change to this `part` of `file` may have begun at `since_ns` or later. The clock is [`now_ns`].
-pub(super) fn has_changed_since(file: FileId, part: Part, since_ns: u64) -> bool {
-    let is_recent = |slot: &AtomicU64| {
-        let value = slot.load(Ordering::SeqCst);
-        let now_us = now_us();
-        age_us(value, now_us) <= (now_us + 1).saturating_sub(since_ns / 1000)
-    };
-    changes(file, part).is_some_and(|changes| changes.slot.is_none_or(is_recent))
+/// Whether a client may have made a change to `file` that is not synced.
+pub(super) fn has_client_changes(file: FileId) -> bool {
+    entries(file).iter().any(Option::is_some)
+}
+
+/// For the parts that clients change, a value that differs after each change, or `None` if the part is
+/// synced.
+pub(super) fn entries(file: FileId) -> [Option<u64>; 2] {
+    let entry = |changes: Changes| changes.slot.map_or_else(now_ns, |slot| slot.load(Ordering::SeqCst));
+    [Part::Inode, Part::Entry].map(|part| changes(file, part).map(entry))
 }
 
 impl Changes {
@@ -152,15 +151,14 @@ mod tests {
     #[test]
     fn a_file_is_listed_from_a_change_until_a_sync_that_began_after_it() {
         start();
-        let started_ns = now_ns();
         let is_listed = |inode| changes(file(inode), Part::Inode).is_some();
         assert!(!is_listed(1));
         note(file(1), Part::Inode);
         assert!(is_listed(1) && !is_listed(2) && changes(file(1), Part::Entry).is_none());
 
-        std::thread::sleep(std::time::Duration::from_millis(1));
-        assert!(has_changed_since(file(1), Part::Inode, started_ns));
-        assert!(!has_changed_since(file(1), Part::Inode, now_ns()));
+        let before = entries(file(1));
+        note(file(1), Part::Inode);
+        assert_ne!(entries(file(1)), before);
 
         let synced = changes(file(1), Part::Inode).expect("listed");
         note(file(1), Part::Inode);

@@ -16,9 +16,9 @@ use std::ffi::c_void;
 use shim_protocol::{Database, Reply, Request};
 
 use super::{concern, copy_of};
-use crate::abi::smbd::{self, ServerId};
+use crate::abi::smbd::{self, FileId, ServerId};
 use crate::abi::{databases, keeping_errno, libtdb};
-use crate::{connection, self_fence};
+use crate::{connection, module, self_fence};
 
 /// `MSG_SMB_BREAK_REQUEST` (Samba's `messaging.idl`).
 const BREAK_REQUEST: u32 = 0x0306;
@@ -67,6 +67,7 @@ fn report_break(receiver: ServerId, message: &[u8]) -> Option<(ServerId, Vec<u8>
         return None;
     }
     keeping_errno(|| {
+        module::note_break(FileId::of_key(*message.first_chunk()?));
         // If the sidecar replies with a refusal, the break is sent all the same, because `smbd` is going to
         // change the file either way.
         let reply =

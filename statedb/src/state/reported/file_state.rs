@@ -3,13 +3,14 @@
 //!
 //! - An announcement is recorded in the file's opens, so that the change does not make their reclaim fail.
 //!   This covers the opens of the announcing process, the opens that share a lease with them, and all opens
-//!   whose records the same SMB server has. For any other open, the file no longer matches its `FileState`,
-//!   and a reclaim fails.
+//!   whose records the same SMB server has. It does not cover a disconnected open if the process has no open
+//!   itself. For any other open, the file no longer matches its `FileState`, and a reclaim fails.
 //! - A change to the file's data affects the opens of other clients, if those opens have read caching. If
 //!   such an open is disconnected, it is closed. If it is connected, it is marked as stale until it gives up
 //!   read caching.
-//! - A sync report clears the dirty mark on the opens of the reporting process. It also ends the
-//!   announcement, unless there is another announcement that expires later.
+//! - A sync report ends the announcement and clears the dirty mark in the opens of the reporting process. It
+//!   also ends the announcement in disconnected opens. Another process ends it in its own opens, because it
+//!   may be changing the file too.
 //! - A dirty or stale open is closed when its connection is lost or its server dies.
 //! - If the log may have lost an entry that marked an open as dirty, all opens with relaxed durability are
 //!   marked as dirty.
@@ -26,15 +27,10 @@ impl FileState {
         Self { is_stale: self.is_stale && open.oplock.caching().has_read_caching(), ..self }
     }
 
-    fn changes_until(&mut self, until_ns: i64) {
-        self.changing_until_ns = self.changing_until_ns.max(until_ns);
-    }
-
-    fn is_synced(&mut self, report: &FileSynced) {
+    fn take_report(&mut self, report: &FileSynced) {
         self.synced = report.synced;
-        if self.changing_until_ns <= report.until_ns {
-            self.changing_until_ns = 0;
-        }
+        self.is_changing = report.is_changing;
+        self.unchanged_until_ns = report.unchanged_until_ns;
     }
 }
 
@@ -55,26 +51,37 @@ enum Relation {
     Unknown,
 }
 
+impl Relation {
+    /// Whether the change makes the cache of the open's client stale.
+    fn outdates(self, open: &Open, report: &FileChanging) -> bool {
+        report.changes_data
+            && open.description.oplock.caching().has_read_caching()
+            && matches!(self, Self::Known | Self::Unknown)
+    }
+
+    /// Whether the open's file counts as being changed. That needs a process that will end the state: the
+    /// open's own, or one with other opens of the file.
+    fn is_told(self, open: &Open, report: &FileChanging) -> bool {
+        self != Self::Unknown && (open.connected_through().is_some() || !report.opens.is_empty())
+    }
+}
+
 impl State {
     pub(crate) fn file_changing(&mut self, owner: Owner, report: &FileChanging) -> Outcome {
         for (id, relation) in self.relations(owner, report.file, &report.opens) {
             let Some(open @ Open { description, .. }) = self.opens.get(id) else { continue };
-            let caching = description.oplock.caching();
-            let is_connected = open.connected_through().is_some();
-            let is_stale = report.changes_data
-                && caching.has_read_caching()
-                && matches!(relation, Relation::Known | Relation::Unknown);
-            if is_stale && !is_connected {
+            let (is_stale, is_told) = (relation.outdates(open, report), relation.is_told(open, report));
+            if is_stale && open.connected_through().is_none() {
                 self.close_open(id, Some(CloseReason::FileChanged));
                 continue;
             }
             if is_stale && !description.file_state.is_some_and(|known| known.is_stale) {
                 self.note_caching(report.file, description.caching_after_reclaim(), LeaseState::NONE);
             }
-            if is_stale || relation != Relation::Unknown {
+            if is_stale || is_told {
                 self.edit_open(id, |open| {
                     let known = open.file_state.get_or_insert_default();
-                    known.changes_until(report.until_ns);
+                    known.is_changing = true;
                     known.is_stale |= is_stale;
                     known.is_dirty |= report.is_dirty && relation == Relation::Own;
                 });
@@ -82,21 +89,42 @@ impl State {
         }
         self.edit_deleted_file(report.file, |known| match report.opens.is_empty() {
             true => known.is_stale |= report.changes_data,
-            false => known.changes_until(report.until_ns),
+            false => known.is_changing = true,
         });
         Outcome::Updated
     }
 
+    /// Whether every open of the file already reflects an announcement that the SMB server `owner` repeats.
+    /// An open does not if it is newer than the first announcement, or has regained read caching since.
+    #[must_use]
+    pub fn reflects(&self, owner: Owner, report: &FileChanging) -> bool {
+        self.relations(owner, report.file, &report.opens).into_iter().all(|(id, relation)| {
+            let Some(open) = self.opens.get(id) else { return true };
+            let known = open.description.file_state.unwrap_or_default();
+            match relation.outdates(open, report) {
+                true => known.is_stale,
+                false => known.is_changing || !relation.is_told(open, report),
+            }
+        })
+    }
+
     pub(crate) fn file_synced(&mut self, owner: Owner, report: &FileSynced) -> Outcome {
         for (id, relation) in self.relations(owner, report.file, &report.opens) {
-            if relation != Relation::Unknown {
+            let Some(open) = self.opens.get(id) else { continue };
+            // A disconnected open that is at rest keeps its state, so that its reclaim notices a change by a
+            // local program even if another process has accepted that change.
+            let has_no_reporter = relation != Relation::Unknown
+                && open.connected_through().is_none()
+                && open.description.file_state.is_some_and(|known| known.is_changing);
+            if relation == Relation::Own || has_no_reporter {
                 self.edit_open(id, |open| {
                     let known = open.file_state.get_or_insert_default();
-                    known.is_synced(report);
+                    known.take_report(report);
                     known.is_dirty &= relation != Relation::Own;
                 });
             }
         }
+        self.edit_deleted_file(report.file, |known| known.take_report(report));
         Outcome::Updated
     }
 

@@ -17,7 +17,7 @@ use proto::pb::ops::v1::{Cost, Finding};
 use samba::OpenImage;
 use samba::config::{SambaConfig, ShareSection};
 use samba::records::file_key;
-use shim_protocol::{FileState, NOT_OFFERED, Rehearsal};
+use shim_protocol::{NOT_OFFERED, Rehearsal};
 use statedb::{CopiedOpens, Directory, DurableFileId, NodeId, Open, OpenDescription, ShareName, Sid};
 use support::health_warning::{Topic, finding};
 
@@ -94,7 +94,7 @@ impl HandleJob {
     fn follow(&mut self, open: Option<&OpenDescription>) {
         let Job { rehearsal, urgency, last, .. } = &mut self.job;
         let path = open.map_or("", |open| &open.path).as_bytes();
-        let state = open.map_or(rehearsal.state, expected_state);
+        let state = open.map_or(rehearsal.state, |open| file_state::for_smbd(open.file_state));
         let is_renamed_or_closed = rehearsal.path != path;
         // Discard a first failure if the client has since changed, renamed or closed the file, because that
         // may have caused the failure.
@@ -152,7 +152,7 @@ impl HandleJobs {
             let user = User::of(description);
             let rank = Rank {
                 was_tried: tried.contains(&id),
-                is_changing: description.file_state.is_none_or(|state| state.changing_until_ns != 0),
+                is_changing: description.file_state.is_none_or(|state| state.is_changing),
                 random: random.hash_one(id),
             };
             if !self.jobs.contains_key(&id) && self.candidates.get(&user).is_none_or(|best| rank < best.rank)
@@ -378,16 +378,8 @@ fn reclaim_of(open: &OpenDescription, config: &SambaConfig) -> Option<Rehearsal>
         directory: image.cookie().service_path.clone().into(),
         path: open.path.as_bytes().into(),
         file: file_key(open.file),
-        state: expected_state(open),
+        state: file_state::for_smbd(open.file_state),
         access: image.entry().access_mask.0,
         groups: image.groups().map(Vec::from),
     })
-}
-
-/// Returns the file state that a rehearsal of `open` expects to find. If the file is being changed, the
-/// returned value matches any state.
-fn expected_state(open: &OpenDescription) -> FileState {
-    let any_state = FileState { changing_until_ns: i64::MAX, ..FileState::default() };
-    let at_rest = open.file_state.filter(|state| state.changing_until_ns == 0 && !state.is_dirty);
-    at_rest.map_or(any_state, |_| file_state::for_smbd(at_rest, 0))
 }

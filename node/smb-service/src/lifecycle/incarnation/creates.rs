@@ -74,7 +74,7 @@ impl Incarnation {
             self.capture.close_first_attempt(&first, in_order).await?;
             if has_made_file {
                 return Ok(Reply::Replayed {
-                    committed: Some(file_state::for_smbd(first.file_state, 0).synced),
+                    committed: Some(file_state::for_smbd(first.file_state).synced),
                 });
             }
         }

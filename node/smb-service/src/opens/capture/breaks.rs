@@ -7,6 +7,10 @@
 //! a stale cache. The sidecar therefore commits the break before the message is sent. The commit contains the
 //! lease state that the receiver will store later.
 //!
+//! If a file has several readers, Samba sends a break to each of them in turn. One commit then marks all
+//! their opens as stale, and the further breaks need none. A stale open cannot be reclaimed until its own
+//! process has reported the break.
+//!
 //! If a client loses its connection during a lease break, its open must be closed (MS-SMB2 3.3.7.1). The
 //! sidecar therefore does not restore such an open in Samba's databases
 //! ([`LeaseRecord::may_be_outdated`](samba::records::LeaseRecord::may_be_outdated)).
@@ -17,13 +21,15 @@
 //! That process may already have checked that the file is unchanged. The `decision` module therefore stops
 //! the reclaim at its last step, the grant.
 
+use std::collections::BTreeSet;
+
 use samba::records::{LockingRecord, OplockBreak, ServerId, SharedRecord};
 use samba::{ImageChange, ImageError, OpenImage};
 use shim_protocol::Reply;
-use statedb::{ImageDigest, LeaseId, OpenDescription};
+use statedb::{FileChanging, FileKey, ImageDigest, LeaseId, OpenDescription, Request, State};
 use tracing::{debug, info};
 
-use crate::opens::local_opens::{LocalOpens, described};
+use crate::opens::local_opens::{LocalOpen, LocalOpens, described, propose_and_apply};
 use crate::process::connection::SmbdConnection;
 use crate::process::refused::Refused;
 
@@ -40,6 +46,11 @@ pub(crate) async fn before_break(
     // be replicated yet. The new lease state is replicated when the receiver stores it, or when `smbd` stops
     // waiting.
     if request.break_to.has_read_caching() {
+        return Ok(Reply::Proceed);
+    }
+    let sender = connection.pid();
+    let is_for_other = receiver != ServerId::DISCONNECTED && receiver.pid != u64::from(sender);
+    if is_for_other && mark_readers(opens, request.file, sender).await? {
         return Ok(Reply::Proceed);
     }
     let share_modes = opens.share_modes_of(request.file, connection).await?;
@@ -77,6 +88,37 @@ pub(crate) async fn before_break(
         }
         None => Reply::Proceed,
     })
+}
+
+/// Marks the opens of all readers of `file` as stale, if it has several besides the process `sender`. Returns
+/// whether no open of another process is left that could be reclaimed with read caching.
+async fn mark_readers(opens: &LocalOpens, file: FileKey, sender: u32) -> Result<bool, Refused> {
+    let is_reader = |open: &OpenDescription| open.oplock.caching().has_read_caching();
+    let (mut own, mut local_readers) = (Vec::new(), Vec::new());
+    for LocalOpen { description: open, process, .. } in opens.index().sharing(SharedRecord::ShareModes(file))
+    {
+        if *process == Some(sender) {
+            own.push(open.durable_file_id);
+        } else if is_reader(open) {
+            local_readers.push((open.durable_file_id, open.lease_id()));
+        }
+    }
+    let report = FileChanging { file, opens: own, changes_data: true, is_dirty: false };
+    // Counts the leases of the readers that are not marked. The replica may lack a new local open.
+    let readers = |state: &State| {
+        let is_marked =
+            |id| state.open(id).and_then(|open| open.description.file_state).is_some_and(|it| it.is_stale);
+        let known = state.opens_of_file(file).map(|open| &open.description).filter(|open| is_reader(open));
+        let all =
+            known.map(|open| (open.durable_file_id, open.lease_id())).chain(local_readers.iter().copied());
+        let unmarked = all.filter(|(id, _)| !report.opens.contains(id) && !is_marked(*id));
+        unmarked.map(|(_, lease)| lease).collect::<BTreeSet<_>>().len()
+    };
+    if opens.replica.read(readers) > 1 {
+        let _in_order = opens.lock_file(file).await;
+        propose_and_apply(&opens.proposer, &opens.replica, Request::FileChanging(report.clone())).await?;
+    }
+    Ok(opens.replica.read(readers) == 0)
 }
 
 /// Reports the break for the other opens under the same lease: opens on other nodes, and orphans.

@@ -58,7 +58,6 @@ impl Capture {
         };
         let known = opens.replica.read(|state| Some(state.open(id)?.description.file_state));
         let known = known.ok_or(Refused::not_found(id))?;
-        let timeout = local.description.durable_open_timeout;
         // Refuse the reclaim if the open is dirty or stale. The cluster normally checks this when it commits
         // the claim. But if the claim was committed before this sidecar restarted, the cluster does not
         // repeat the check.
@@ -82,13 +81,7 @@ impl Capture {
         if !opens.smbd.topology.may_defer(MinorChange::NewProcess) {
             self.report_later(local, value.to_vec(), None, async {}, in_order);
         }
-        let away_ns = timeout.0.saturating_sub(left.0).saturating_mul(1_000_000);
-        let lost_at_ns = shim_protocol::time_of_day_ns().saturating_sub_unsigned(away_ns);
-        Ok(Reply::Claimed {
-            known: Some(file_state::for_smbd(known, lost_at_ns)),
-            deletes_file,
-            has_marked_file,
-        })
+        Ok(Reply::Claimed { known: Some(file_state::for_smbd(known)), deletes_file, has_marked_file })
     }
 
     /// Old versions of Samba reclaim an open only if its file has no other. This closes the client's other

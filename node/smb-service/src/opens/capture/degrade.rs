@@ -48,7 +48,7 @@ impl Scope {
             Request::StoreOpen { open, .. }
             | Request::Handle { open, .. }
             | Request::Locked { open, .. }
-            | Request::CatchUp { open } => Some(Self::Open(DurableFileId((*open).into()))),
+            | Request::CatchUp { open, .. } => Some(Self::Open(DurableFileId((*open).into()))),
             Request::Store { database, key, .. }
             | Request::Delete { database, key }
             | Request::Unreported { database, key } => of_record(*database, key),

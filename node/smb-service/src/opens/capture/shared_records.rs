@@ -87,6 +87,7 @@ pub(crate) async fn shared_record_changed(
 pub(super) async fn catch_up(
     opens: &LocalOpens,
     id: DurableFileId,
+    handle: Option<&shim_protocol::HandleState>,
     connection: &SmbdConnection,
 ) -> Result<(), Refused> {
     let Some((local, _in_order)) = opens.lock_open(id).await else { return Ok(()) };
@@ -110,6 +111,9 @@ pub(super) async fn catch_up(
                     *image = image.clone().with_byte_range_locks(locks);
                 }
             }
+        }
+        if let Some(state) = handle {
+            _ = image.set_handle_state(state)?;
         }
         Ok(if *image == before { ImageChange::Same } else { ImageChange::Changed })
     };

@@ -2,7 +2,6 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::time::{Duration, Instant};
 
 use samba::Layout;
 use samba::OpenImage;
@@ -40,10 +39,6 @@ impl LocalOpen {
 #[derive(Debug, Default)]
 pub(crate) struct OpenIndex {
     by_id: BTreeMap<DurableFileId, LocalOpen>,
-    /// The opens for which `smbd` has announced file changes that it has not yet reported as synced. Each
-    /// value is the announcement's expiry time in nanoseconds, and its arrival time. `extend` clears the
-    /// arrival time, so that an announcement is extended only once after its process has exited.
-    announced: BTreeMap<DurableFileId, (i64, Option<Instant>)>,
     by_file: HashMap<FileKey, BTreeSet<DurableFileId>>,
     by_lease: HashMap<LeaseId, BTreeSet<DurableFileId>>,
     by_process: HashMap<u32, BTreeSet<DurableFileId>>,
@@ -54,19 +49,6 @@ pub(crate) struct OpenIndex {
     /// A cache of the share modes decoded from the images. A file may have thousands of opens, and each
     /// CREATE and each CLOSE is compared with all of them.
     share_modes: HashMap<DurableFileId, (ShareModeEntry, ShareModeData)>,
-}
-
-/// The maximum time by which a dead process's announcements of file changes are extended. The extension keeps
-/// a reclaim from mistaking the process's delayed writes for changes by another program. It needs a limit,
-/// because real changes by other programs also go undetected during that time.
-const CHANGE_DELAY_MAX: Duration = Duration::from_secs(5);
-
-fn extend((until_ns, since): &mut (i64, Option<Instant>)) {
-    // The original announcement already allows its writes to take `COVERED`. So extend it by the time since
-    // it arrived, minus `COVERED`.
-    const COVERED: Duration = Duration::from_millis(200);
-    let delay = since.take().map(|it| it.elapsed().saturating_sub(COVERED).min(CHANGE_DELAY_MAX));
-    *until_ns = until_ns.saturating_add(delay.unwrap_or_default().as_nanos().try_into().unwrap_or_default());
 }
 
 impl OpenIndex {
@@ -156,37 +138,6 @@ impl OpenIndex {
         if let Some(open) = self.by_id.get_mut(&id) {
             open.is_closing = true;
         }
-    }
-
-    pub(crate) fn set_announced(&mut self, id: DurableFileId, announced: Option<(i64, Option<Instant>)>) {
-        self.announced.remove(&id);
-        self.announced.extend(announced.map(|announced| (id, announced)));
-        // Discard the announcements of closed opens. `remove` cannot do this, because `insert` also calls it
-        // to replace an open that is still in use.
-        if self.announced.len() > 2 * self.by_id.len() {
-            self.announced.retain(|id, _| self.by_id.contains_key(id));
-        }
-    }
-
-    /// Extends the announcements of a process that has just exited, so that they cover its last writes.
-    pub(crate) fn extend_announced(&mut self, process: u32) {
-        for id in self.of_process(process) {
-            self.announced.entry(id).and_modify(extend);
-        }
-    }
-
-    /// Extends the pending announcements of file changes, so that they cover delayed writes. If `process` is
-    /// given, only the announcements of that process are extended. Otherwise all are. Returns the open id,
-    /// the file and the new expiry time of each extended announcement whose open still belongs to a process.
-    pub(crate) fn last_announced(&mut self, process: Option<u32>) -> Vec<(DurableFileId, FileKey, i64)> {
-        let ids = process.map_or_else(|| self.announced.keys().copied().collect(), |it| self.of_process(it));
-        let take = |id| {
-            let announced = self.announced.get_mut(&id)?;
-            extend(announced);
-            let open = self.by_id.get(&id).filter(|open| open.process.is_some())?;
-            Some((id, open.description.file, announced.0))
-        };
-        ids.into_iter().filter_map(take).collect()
     }
 
     /// Forgets an open.

@@ -356,7 +356,7 @@ fn describe(file: FileKey, pending: &DeletePending) -> Result<Deletion, Deleted>
         directory: image.cookie().service_path.clone().into(),
         path: pending.path.as_bytes().into(),
         file: file_key(file),
-        state: file_state::for_smbd(pending.file_state, shim_protocol::time_of_day_ns()),
+        state: file_state::for_smbd(pending.file_state),
         owner: image.open_global().open_owner.to_string().into(),
         uid: image.entry().uid,
         groups: image.groups().map(Vec::from),

@@ -22,7 +22,7 @@ use cluster::replica::Replica;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex as SyncMutex;
 use proto::pb::ops::v1::Cost;
-use statedb::{Directory, Outcome, Owner, Rejection, Request, ShareName, State};
+use statedb::{CloseReason, Directory, FileState, Outcome, Owner, Rejection, Request, ShareName, State};
 use support::pending::Operation;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
@@ -263,6 +263,7 @@ impl ServingNode {
                     {
                         return Ok(GateDecision::NotMounted);
                     }
+                    root.close_unguarded_orphans(share, gate).await?;
                     // Wait until the orphans are placed. Keep `share_gate` locked meanwhile, so that other
                     // clients cannot enter the share and it cannot be released.
                     let placed =
@@ -430,6 +431,26 @@ impl Held {
 }
 
 impl Root {
+    /// Closes the orphans of `share` that record another device number, and whose files were being changed. A
+    /// client of this node could change such a file unnoticed: its announcement would name another file id,
+    /// and the reclaim would not compare the file's times.
+    async fn close_unguarded_orphans(&self, share: &ShareName, gate: &Gate) -> Result<(), RequestError> {
+        let Some(device) = self.device else { return Ok(()) };
+        let is_unguarded = |known: FileState| known.is_changing && ![0, device].contains(&known.root_device);
+        let unguarded = gate.replica.read(|state| {
+            let ids = state.has_orphans(share).then(|| state.ids_in_share(share)).into_iter().flatten();
+            let orphans = ids.filter_map(|id| state.open(id)).filter(|open| open.holder().is_none());
+            let unguarded = orphans.filter(|open| open.description.file_state.is_some_and(is_unguarded));
+            Vec::from_iter(unguarded.map(|open| open.description.durable_file_id))
+        });
+        for open in unguarded {
+            gate.proposer
+                .propose_synced(Request::Unprotect { open, reason: CloseReason::OtherDevice })
+                .await?;
+        }
+        Ok(())
+    }
+
     /// Returns whether all orphans and pending deletions of `share` record a device number other than
     /// `self.device`. That suggests that the storage is not mounted yet. Returns false if the share has
     /// neither orphans nor pending deletions.

@@ -1,0 +1,525 @@
+//! Feeds the [`durability::Machine`] of each file, and carries out its actions. The machine makes all
+//! decisions about announcements, syncs and reports.
+
+use std::cell::{Cell, RefCell};
+use std::mem::{self, ManuallyDrop};
+use std::rc::Rc;
+use std::time::Duration;
+
+use durability::{Action, Announcement, Audience, Change, Machine, Marks, Mode, SyncResult, Wait};
+use shim_protocol::{BACKGROUND_SYNC_THREAD, FileState, Reply, Request};
+
+use super::files::{self, File, Open, Unreported};
+use super::pending::{self, Response};
+use super::sync::Plan;
+use super::task::{Task, Waker};
+use super::tree_connect::{self, Protected};
+use super::unsynced::{self, Part};
+use super::{dead_mount, evictions, stamp};
+use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp};
+use crate::abi::syslog::Problem;
+use crate::abi::tevent::Events;
+use crate::connection::{self, deferred};
+use crate::self_fence;
+
+/// The interval of [`Machine::tick`].
+const TICK: Duration = Duration::from_millis(100);
+
+/// How many syncs a process runs at the same time. Each takes a thread. For a further one, the process
+/// blocks.
+const SYNCS_MAX: usize = 128;
+
+/// No tick starts a sync while this many are running, so that the others remain for responses.
+const BACKGROUND_SYNCS_MAX: usize = SYNCS_MAX / 2;
+
+/// A sync that a machine has asked for.
+enum Running {
+    Thread(Task<SyncResult>),
+    /// Only the event loop can complete this one.
+    Modules(Rc<Cell<Option<SyncResult>>>),
+}
+
+/// What the current request has done to `strict` files, and so what its response has to wait for.
+#[derive(Default)]
+pub(super) struct Effects {
+    /// The files whose changes the response acknowledges.
+    pub(super) changed: Vec<FileId>,
+    /// The files whose changes this or any later response could reveal.
+    pub(super) revealed: Vec<FileId>,
+    /// The response, if it already waits for a file.
+    pub(super) response: Option<Rc<Response>>,
+}
+
+thread_local! {
+    static RUNNING: ManuallyDrop<RefCell<Vec<(FileId, Running)>>> = ManuallyDrop::default();
+    static EFFECTS: ManuallyDrop<RefCell<Effects>> = ManuallyDrop::default();
+    static WAKER: Cell<Option<Waker>> = const { Cell::new(None) };
+    static IS_TICKING: Cell<bool> = const { Cell::new(false) };
+}
+
+pub(super) fn effects<R>(action: impl FnOnce(&mut Effects) -> R) -> R {
+    EFFECTS.with(|effects| action(&mut effects.borrow_mut()))
+}
+
+fn running<R>(action: impl FnOnce(&mut Vec<(FileId, Running)>) -> R) -> R {
+    RUNNING.with(|running| action(&mut running.borrow_mut()))
+}
+
+/// Passes an event to the machine of a file, and carries out the resulting actions.
+pub(super) fn feed(file: FileId, event: impl FnOnce(&mut Machine<Rc<Response>>)) {
+    files::with(file, |known| event(&mut known.machine));
+    while let Some(action) = files::with(file, |known| known.machine.next_action()).flatten() {
+        match action {
+            Action::Sync => start_sync(file),
+            Action::Announce(announcement) => announce(file, announcement),
+            Action::Report { is_changing } => report(file, is_changing),
+            Action::Release(response, result) => response.note(result),
+            Action::Exit => self_fence::end_process(),
+        }
+    }
+    if files::with(file, |known| known.machine.needs_ticks()) == Some(true) {
+        tick_later();
+    }
+    files::forget_if_unused(file);
+}
+
+fn is_strict(file: FileId) -> bool {
+    files::with(file, |known| known.is_strict()) == Some(true)
+}
+
+fn mode_of(share: Option<Protected>) -> Mode {
+    match share {
+        Some(Protected { is_persistent: true, .. }) => Mode::Persistent,
+        Some(Protected { is_relaxed: false, .. }) => Mode::Strict,
+        _ => Mode::Relaxed,
+    }
+}
+
+/// Notes a new handle. `has_changed` says whether its CREATE has made or overwritten the file.
+pub(super) fn opened(fsp: Fsp, has_changed: bool) {
+    let file = files::add_handle(fsp);
+    let mode = mode_of(tree_connect::protection(fsp.conn()));
+    files::with(file, |known| known.machine.requires(mode));
+    if has_changed {
+        files::note_change(fsp, file);
+        feed(file, |machine| machine.finds(Change::Metadata));
+        notice_changes(file);
+        acknowledge(file);
+    } else if is_strict(file) && !fsp.open().is_null() {
+        effects(|effects| effects.revealed.push(file));
+    }
+}
+
+/// Starts protecting the file of an open that has become durable. Returns the file state that the cluster
+/// records with it, or `None` if the file cannot be examined.
+pub(super) fn protect(fsp: Fsp, id: u32, share: Protected, has_created: bool) -> Option<FileState> {
+    let read = || Some(stamp::of(fsp)?.stamp);
+    let (synced, unchanged_until_ns) = evictions::confirm(evictions::concern(fsp), read)?;
+    let file = prepare_open(fsp, share);
+    // A new file is usually written next. No other client has it open, so the open announces those writes.
+    let marks =
+        Marks { changes_data: has_created, ..files::with(file, |known| known.machine.current_marks())? };
+    let state = FileState {
+        synced,
+        is_changing: marks.is_changing,
+        unchanged_until_ns,
+        born_ns: fsp.birth_time_ns().unwrap_or(0),
+        is_dirty: marks.is_dirty,
+        root_device: share.root_device,
+    };
+    add_open(fsp, id, &state, marks);
+    Some(state)
+}
+
+/// Like [`protect`], for a reclaimed open. `known` is the file state that the cluster has recorded.
+pub(super) fn protect_reclaimed(fsp: Fsp, id: u32, share: Protected, known: &FileState) {
+    prepare_open(fsp, share);
+    add_open(fsp, id, known, Marks { is_changing: known.is_changing, ..Marks::default() });
+}
+
+/// Makes this process responsible for the changes that any process has left unsynced in the file of a durable
+/// open. In `strict` mode, this starts their sync, so that it runs while the open is committed.
+fn prepare_open(fsp: Fsp, share: Protected) -> FileId {
+    let file = files::add_handle(fsp);
+    let has_times = unsynced::changes(file, Part::Times).is_some();
+    let never_rests = evictions::may_bring_future_time(fsp);
+    feed(file, |machine| {
+        machine.requires(mode_of(Some(share)));
+        if never_rests {
+            machine.never_rests();
+        }
+        if has_times && machine.is_synced() {
+            machine.finds(Change::Incidental);
+        }
+    });
+    notice_changes(file);
+    if is_strict(file) {
+        let response = effects(|effects| {
+            effects.revealed.push(file);
+            effects.changed.contains(&file).then(|| Rc::clone(effects.response.get_or_insert_default()))
+        });
+        feed(file, |machine| machine.responds(response.unwrap_or_default(), Wait::Clients, false));
+    }
+    file
+}
+
+fn add_open(fsp: Fsp, id: u32, state: &FileState, marks: Marks) {
+    let Some((fsp, file)) = files::handle_at(fsp.address()) else { return };
+    let (reported, locks) = (files::handle_state(fsp), Unreported::of(fsp));
+    files::with(file, |known| {
+        known.opens.push(Open { fsp, id, reported, locks, is_disconnecting: false });
+        if known.opens.len() == 1 {
+            known.reported = state.synced;
+            known.confirmations.note_report(true);
+        }
+    });
+    feed(file, |machine| machine.opens(marks));
+}
+
+/// Tells the machine of the unsynced changes of any process, unless it has been told of the same ones.
+fn notice_changes(file: FileId) {
+    let entries = unsynced::entries(file);
+    let is_new = |known: &mut File| {
+        let before = mem::replace(&mut known.noticed, entries);
+        entries.iter().zip(before).any(|(entry, before)| entry.is_some() && *entry != before)
+    };
+    if files::with(file, is_new) == Some(true) {
+        feed(file, |machine| machine.finds(Change::Metadata));
+    }
+}
+
+/// Makes `response` wait until everything that it could reveal of a `strict` file is synced.
+pub(super) fn reveal(file: FileId, response: &Rc<Response>) {
+    if is_strict(file) {
+        notice_changes(file);
+        feed(file, |machine| {
+            // A write may have reached the page cache before its end is known.
+            let wait = if machine.has_change_in_flight() { Wait::NewSync } else { Wait::Clients };
+            machine.responds(Rc::clone(response), wait, false);
+        });
+    }
+}
+
+/// Makes the response to the current request wait for the changes of a `strict` file.
+fn acknowledge(file: FileId) {
+    if is_strict(file) {
+        effects(|effects| (!effects.changed.contains(&file)).then(|| effects.changed.push(file)));
+    }
+}
+
+/// A change in flight. Samba cancels an asynchronous write by freeing its request, which drops this value.
+/// The write may still reach the file, at a time that we are never told.
+pub(super) struct Changing {
+    file: FileId,
+    change: Change,
+}
+
+impl Changing {
+    /// Returns when the change may begin.
+    pub(super) fn begin(conn: Conn, file: FileId, change: Change) -> Self {
+        let changing = Self { file, change };
+        changing.note_unsynced();
+        let (mode, audience) = (mode_of(tree_connect::protection(conn)), audience(file, change));
+        files::all(|files| files.entry(file).or_default().machine.requires(mode));
+        feed(file, |machine| machine.change_begins(change, audience));
+        changing
+    }
+
+    /// Ends a change that the current request has made.
+    pub(super) fn end(self) {
+        if self.change != Change::Incidental {
+            acknowledge(self.file);
+        }
+        self.end_async();
+    }
+
+    /// Ends an asynchronous write. Its response waits for the file of its handle anyway.
+    pub(super) fn end_async(self) {
+        let ended = ManuallyDrop::new(self);
+        ended.note_unsynced();
+        feed(ended.file, |machine| machine.change_ends(ended.change));
+    }
+
+    fn note_unsynced(&self) {
+        unsynced::note(self.file, if self.change == Change::Incidental { Part::Times } else { Part::Inode });
+    }
+}
+
+impl Drop for Changing {
+    fn drop(&mut self) {
+        files::with(self.file, |known| {
+            known.machine.never_rests();
+            known.machine.change_ends(self.change);
+        });
+    }
+}
+
+fn audience(file: FileId, change: Change) -> Audience {
+    let key = file.key();
+    let own = files::with(file, |known| known.open_ids()).unwrap_or_default();
+    match own[..] {
+        [] if !self_fence::page().is_some_and(|page| page.may_track_file(&key)) => Audience::Nobody,
+        [_] if change != Change::Data && files::closes_only_open(&key) => Audience::Nobody,
+        [open] if deferred::is_alone(open, &key) => Audience::Own,
+        _ => Audience::Others,
+    }
+}
+
+/// Notes that an entry for `file` was added to or removed from a directory.
+pub(super) fn directory_changes(file: FileId, directory: Fsp) {
+    unsynced::note(file, Part::Entry);
+    // SAFETY: `disconnect` forgets the directory before Samba frees the connection.
+    let changed = (unsafe { directory.conn().kept() }, directory.name().path().into());
+    files::with(file, |known| {
+        (!known.directories.contains(&changed)).then(|| known.directories.push(changed))
+    });
+    // A request for the old or the new name would reveal the change without a handle of the file.
+    if is_strict(file) {
+        effects(|effects| effects.revealed.push(file));
+    }
+}
+
+/// Notes that this process breaks the leases of a file. The sidecar may announce a change on its behalf,
+/// which only a report ends.
+pub(crate) fn note_break(file: FileId) {
+    let is_owner = |known: &mut File| !known.opens.is_empty() && !known.machine.needs_ticks();
+    if files::with(file, is_owner) == Some(true) {
+        files::with(file, |known| known.machine.finds(Change::Incidental));
+        tick_later();
+    }
+}
+
+fn announce(file: FileId, Announcement { changes_data, is_dirty, is_repeated }: Announcement) {
+    let opens = files::with(file, |known| known.open_ids()).unwrap_or_default();
+    let request = Request::Changing { file: file.key(), opens, is_repeated, changes_data, is_dirty };
+    if connection::ask(&request) != Some(Reply::Proceed) && !is_repeated {
+        files::with(file, |known| known.machine.announcement_fails());
+    }
+}
+
+/// If this fails, the cluster goes on treating the file as being changed, and its opens as dirty.
+fn report(file: FileId, is_changing: bool) {
+    let opens = files::with(file, |known| Vec::from_iter(known.opens.iter().map(|open| open.fsp)));
+    let opens = opens.unwrap_or_default();
+    let is_concerned = !is_changing && opens.iter().copied().any(evictions::concern);
+    let read = || Some(stamp::of(*opens.first()?)?.stamp);
+    let Some((synced, unchanged_until_ns)) = evictions::confirm(is_concerned, read) else { return };
+    let opens = files::with(file, |known| {
+        known.confirmations.note_report(known.reported != synced);
+        known.reported = synced;
+        known.write_time_ns = Some(synced.write_time_ns);
+        known.open_ids()
+    });
+    let opens = opens.unwrap_or_default();
+    connection::ask(&Request::Synced { file: file.key(), opens, is_changing, unchanged_until_ns, synced });
+}
+
+/// Chooses what to sync for a file. If possible, the plan uses the handle `through`.
+pub(super) fn plan(file: FileId, through: Option<Fsp>) -> Plan {
+    let known = files::with(file, |known| (known.handles.clone(), known.directories.clone()));
+    let (mut handles, directories) = known.unwrap_or_default();
+    handles.retain(|handle| handle.fsp.descriptor().is_some());
+    let (streams, own): (Vec<_>, Vec<_>) = handles.iter().partition(|it| it.fsp.name().stream().is_some());
+    let rank = |it: &&files::Handle| (it.fsp.has(Flag::Pathref), Some(it.fsp) != through, !it.has_changed);
+    let best = own.into_iter().min_by_key(rank).map(|handle| handle.fsp);
+    let mut plan = Plan::default();
+    if let Some(fsp) = best.or_else(|| streams.iter().find_map(|stream: &&files::Handle| stream.fsp.base())) {
+        plan.add_file(fsp);
+    }
+    let is_needed =
+        |it: &&&files::Handle| it.has_changed && !it.fsp.has(Flag::Pathref) && it.fsp.base().is_some();
+    streams.iter().filter(is_needed).for_each(|stream| plan.add_stream(stream.fsp));
+    directories.iter().for_each(|(conn, path)| plan.add_directory(*conn, path));
+    plan
+}
+
+fn start_sync(file: FileId) {
+    let waiting = files::with(file, |known| {
+        let is_usable = |fsp: &Fsp| known.handles.iter().any(|it| it.fsp == *fsp) && !fsp.has(Flag::Closing);
+        let through = known.machine.waiting().filter_map(|response| response.handle()).find(is_usable);
+        (known.machine.waiting().next().is_some(), through, mem::take(&mut known.closed))
+    });
+    let (is_awaited, through, closed) = waiting.unwrap_or_default();
+    let waker =
+        WAKER.with(|slot| Waker::in_slot(slot, on_wake)).filter(|_| running(|all| all.len()) < SYNCS_MAX);
+    let may_start =
+        |plan: &Plan| through.is_some_and(|fsp| fsp.conn().bypasses_kernel() && plan.is_only_of(fsp));
+    let sync = match (plan(file, through).duplicate(), waker.zip(Events::main())) {
+        (Ok(duplicates), waker) => {
+            let duplicates = closed.into_iter().fold(duplicates, |all, closed| all.join(closed));
+            let Some((waker, _)) = waker else { return end_sync(file, duplicates.sync()) };
+            let name = if is_awaited { "sync" } else { BACKGROUND_SYNC_THREAD };
+            Running::Thread(Task::start(name, || duplicates.sync(), move || waker.wake()))
+        }
+        (Err(plan), Some((waker, events))) if closed.is_empty() && may_start(&plan) => {
+            let ended = Ended { result: SyncResult::Cancelled, slot: Rc::default(), waker };
+            let slot = Rc::clone(&ended.slot);
+            plan.start(events, move |result| ended.with(result));
+            Running::Modules(slot)
+        }
+        (Err(plan), _) => {
+            return end_sync(file, closed.into_iter().map(|it| it.sync()).fold(plan.run(), SyncResult::max));
+        }
+    };
+    running(|all| all.push((file, sync)));
+}
+
+/// Delivers the result of a sync through the modules when it is dropped, which also happens on cancellation.
+struct Ended {
+    result: SyncResult,
+    slot: Rc<Cell<Option<SyncResult>>>,
+    waker: Waker,
+}
+
+impl Ended {
+    fn with(mut self, result: SyncResult) {
+        self.result = result;
+    }
+}
+
+impl Drop for Ended {
+    fn drop(&mut self) {
+        self.slot.set(Some(self.result));
+        self.waker.wake();
+    }
+}
+
+fn end_sync(file: FileId, result: SyncResult) {
+    note_result(file, result);
+    files::with(file, |known| {
+        known.machine.sync_ends(result);
+        if known.machine.is_synced() {
+            known.directories.clear();
+        }
+    });
+}
+
+/// Notes the end of a sync that the machine has not asked for.
+pub(super) fn end_other_sync(file: FileId, result: SyncResult) {
+    note_result(file, result);
+    feed(file, |machine| machine.other_sync_ends(result));
+}
+
+fn note_result(file: FileId, result: SyncResult) {
+    if let SyncResult::Failed(error) = result {
+        dead_mount::hold_back(error);
+    }
+    if result > SyncResult::Cancelled {
+        Problem::SyncFailed.log_once();
+        deferred::send_for(&file.key());
+    }
+}
+
+/// Takes a sync that has ended from [`RUNNING`], if it is of a file that `is_wanted` accepts.
+fn take_ended(is_wanted: impl Fn(FileId) -> bool) -> Option<(FileId, SyncResult)> {
+    running(|all| {
+        let mut wanted = all.iter().enumerate().filter(|(_, (file, _))| is_wanted(*file));
+        let (at, result) = wanted.find_map(|(at, (_, sync))| match sync {
+            Running::Thread(task) => Some((at, task.result()?)),
+            Running::Modules(slot) => Some((at, slot.get()?)),
+        })?;
+        Some((all.remove(at).0, result))
+    })
+}
+
+fn on_wake() {
+    WAKER.get().into_iter().for_each(Waker::reset);
+    while let Some((file, result)) = take_ended(|_| true) {
+        impersonate_user_of(file);
+        end_sync(file, result);
+        feed(file, |_| ());
+    }
+}
+
+/// Blocks until the files that `is_wanted` accepts have no sync left, apart from those through the modules.
+pub(super) fn wait_for(is_wanted: impl Fn(FileId) -> bool) {
+    let wait_for_thread = || {
+        let is_next =
+            |(file, sync): &mut (FileId, Running)| is_wanted(*file) && matches!(sync, Running::Thread(_));
+        let (file, Running::Thread(task)) = running(|all| all.extract_if(.., is_next).next())? else {
+            return None;
+        };
+        Some((file, task.wait().unwrap_or(SyncResult::Failed(libc::EIO))))
+    };
+    while let Some((file, result)) = take_ended(&is_wanted).or_else(wait_for_thread) {
+        end_sync(file, result);
+        feed(file, |_| ());
+    }
+}
+
+/// Completes all syncs, before Samba ends the tree connect `conn`. The process may then exit, and the storage
+/// may be unmounted.
+pub(super) fn disconnect(conn: Conn) {
+    pending::abandon_closes_in(conn);
+    for file in effects(mem::take).changed {
+        feed(file, |machine| machine.responds(Rc::default(), Wait::Clients, false));
+    }
+    wait_for(|_| true);
+    files::all(|all| all.values_mut().for_each(|known| known.directories.retain(|(of, _)| *of != conn)));
+}
+
+/// Syncs a file and reports it, if the cluster does not know it as it is.
+pub(super) fn settle(fsp: Fsp) {
+    let file = fsp.file_id();
+    let is_touched = stamp::of(fsp).is_some_and(|found| {
+        files::with(file, |known| !known.machine.needs_ticks() && known.reported != found.stamp) == Some(true)
+    });
+    let may_be_unsynced = is_touched || is_listed(file);
+    feed(file, |machine| {
+        if is_touched || machine.needs_ticks() {
+            if may_be_unsynced && machine.is_synced() {
+                machine.finds(Change::Incidental);
+            }
+            machine.settles();
+        }
+    });
+}
+
+fn is_listed(file: FileId) -> bool {
+    unsynced::has_client_changes(file) || unsynced::changes(file, Part::Times).is_some()
+}
+
+/// Whether this process has synced the file, and no process of this `smbd` has changed it since.
+pub(super) fn is_synced(file: FileId) -> bool {
+    files::with(file, |known| known.machine.is_proved_synced()) == Some(true) && !is_listed(file)
+}
+
+/// Switches to the user of a handle of the file, as Samba's own callbacks do. Call this only from the event
+/// loop, because it does not switch back.
+pub(super) fn impersonate_user_of(file: FileId) {
+    let is_of_client = |fsp: &Fsp| !fsp.open().is_null() && !fsp.has(Flag::Closing);
+    if let Some(fsp) =
+        files::with(file, |known| known.handles.iter().map(|it| it.fsp).find(is_of_client)).flatten()
+    {
+        // SAFETY: the file is open.
+        unsafe { smbd::change_to_user_and_service_by_fsp(fsp) };
+    }
+}
+
+fn tick_later() {
+    if !IS_TICKING.get() {
+        IS_TICKING.set(Events::main().is_some_and(|events| events.after(TICK, tick)));
+    }
+}
+
+fn tick() {
+    IS_TICKING.set(false);
+    deferred::send_due();
+    let changed = files::all(|all| {
+        Vec::from_iter(all.iter().filter(|(_, known)| known.machine.needs_ticks()).map(|(file, _)| *file))
+    });
+    for file in changed {
+        if running(|all| all.len()) >= BACKGROUND_SYNCS_MAX {
+            return tick_later();
+        }
+        impersonate_user_of(file);
+        // The report will include the changes of other processes, so they have to be synced too.
+        let is_listed = is_listed(file);
+        feed(file, |machine| {
+            if is_listed && machine.is_synced() {
+                machine.finds(Change::Incidental);
+            }
+            machine.tick();
+        });
+    }
+}

@@ -1,0 +1,75 @@
+//! Keeps a reclaim from being refused because CephFS has evicted the client of the dead node.
+//!
+//! When the CephFS metadata server (MDS) evicts a client, it updates the timestamps of each file that was
+//! open for writing. It sets them to the latest modification time of the file's RADOS objects. That looks
+//! exactly as if another program had written to the file. The time can be later than the reported one for two
+//! reasons:
+//!
+//! - The MDS writes the file's path to the first object when it trims its journal. So the owner of a file at
+//!   rest confirms from time to time that it is unchanged. A reclaim accepts a change time up to the last
+//!   confirmation, if the size is the same.
+//! - A node whose clock is ahead has written an object. Such a file never counts as at rest.
+//!
+//! This is the only place where a file's time is compared with the time of day. It does not affect a file
+//! that is being changed.
+
+use std::time::{Duration, Instant};
+
+use shim_protocol::{FileStamp, time_of_day_ns};
+
+use super::unsynced::{self, Part};
+use crate::abi::smbd::{Flag, Fsp};
+use crate::self_fence;
+
+/// How far the clocks of two machines may differ without an effect on these rules.
+const MARGIN_NS: i64 = 250_000_000;
+
+/// The pause before the first confirmation. Each further pause is a quarter longer, so a file that stays open
+/// for a day causes about 40 commits.
+const FIRST_PAUSE: Duration = Duration::from_secs(5);
+
+/// When a file has to be confirmed as unchanged.
+#[derive(Default)]
+pub(super) struct Confirmations {
+    last: Option<Instant>,
+    pause: Duration,
+}
+
+impl Confirmations {
+    /// Notes that the cluster has been told the file's state, which `has_changed` since the last time.
+    pub(super) fn note_report(&mut self, has_changed: bool) {
+        self.last = Some(Instant::now());
+        self.pause = if has_changed { FIRST_PAUSE } else { self.pause + self.pause / 4 };
+    }
+
+    pub(super) fn is_due(&self) -> bool {
+        self.last.is_some_and(|last| last.elapsed() >= self.pause)
+    }
+}
+
+/// Whether an eviction can change the times of the handle's file.
+pub(super) fn concern(fsp: Fsp) -> bool {
+    fsp.has(Flag::CanWrite) && self_fence::page().is_some_and(|page| page.storage().has_sessions)
+}
+
+/// Returns [`shim_protocol::FileState::unchanged_until_ns`] for a file that `read` finds with a stamp.
+pub(super) fn confirm(
+    is_concerned: bool,
+    read: impl FnOnce() -> Option<FileStamp>,
+) -> Option<(FileStamp, i64)> {
+    let until_ns = time_of_day_ns() - MARGIN_NS;
+    Some((read()?, if is_concerned { until_ns } else { 0 }))
+}
+
+/// Notes the change time that a file had when it was opened. Our own change will hide a time in the future,
+/// until an eviction brings it back.
+pub(super) fn note_change_time(fsp: Fsp, change_time_ns: i64) {
+    if change_time_ns > time_of_day_ns().saturating_add(MARGIN_NS) && fsp.may_be_on_cephfs() {
+        unsynced::note(fsp.file_id(), Part::FutureTime);
+    }
+}
+
+/// Whether an eviction may give the handle's file a time in the future.
+pub(super) fn may_bring_future_time(fsp: Fsp) -> bool {
+    unsynced::changes(fsp.file_id(), Part::FutureTime).is_some() && fsp.may_be_on_cephfs()
+}

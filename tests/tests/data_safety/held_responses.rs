@@ -1,0 +1,247 @@
+//! `smbd` goes on while a sync runs, but sends nothing that the sync has yet to make true.
+
+use std::{cell::RefCell, pin::pin, process::Command};
+
+use futures::future::{join_all, try_join_all};
+use harness::smb_client::Visit;
+
+use crate::data_safety::scene::{Mode, NEW, OLD, Scene, assert_none};
+use crate::prelude::*;
+
+/// How long a test waits for a response that must not come.
+const SILENCE: Duration = Duration::from_millis(700);
+
+/// The duration of a sync on a slow disk.
+const SLOW: Duration = Duration::from_millis(20);
+
+/// Builds a library with which a sync of the file `NAME` blocks while `NAME.hold` exists, and fails with
+/// ENOSPC if `NAME.full` exists. Every sync begins only after `delay`.
+fn controlled_syncs(delay: Duration) -> Preload {
+    let source = r#"
+        #include <errno.h>
+        #include <stdio.h>
+        #include <sys/syscall.h>
+        #include <unistd.h>
+        static int exists(int fd, const char *suffix) {
+            char link[32], path[4096] = "";
+            sprintf(link, "/proc/self/fd/%d", fd);
+            long len = readlink(link, path, sizeof path - 8);
+            return len > 0 && sprintf(path + len, "%s", suffix) && access(path, F_OK) == 0;
+        }
+        int fsync(int fd) {
+            do usleep(DELAY); while (exists(fd, ".hold"));
+            return exists(fd, ".full") ? errno = ENOSPC, -1 : syscall(SYS_fsync, fd);
+        }"#;
+    Preload::compile(&source.replace("DELAY", &delay.as_micros().to_string())).unwrap()
+}
+
+async fn assert_silent<T>(what: &str, response: impl Future<Output = T>) {
+    assert!(timeout(SILENCE, response).await.is_err(), "{what} is answered before the sync");
+}
+
+#[test(EverySamba, Ci)]
+async fn smbd_goes_on_during_a_sync_and_no_response_overtakes_it() {
+    const READS: u64 = 32;
+    let syncs = controlled_syncs(SLOW);
+    let options = pair().with_preload(&syncs).with_share_option("use sendfile", "yes");
+    let scene = Scene::start_with(Mode::Strict, options.with_share_option("aio read size", "0")).await;
+    let large = Vec::from_iter((0..READS << 20).map(|at| (at % 251) as u8));
+    make_file(&scene.path("large"), &large);
+    let (client, other) = (scene.client().await, scene.client().await);
+    let (open, source) = (client.open("file").await, client.open("large").await);
+    let shared = client.tree.create(CreateRequest::new("shared")).await.unwrap();
+    let reader = other.tree.create(CreateRequest::new("shared")).await.unwrap();
+
+    // A WRITE delays only the responses that could reveal it, also those of another process.
+    fs::write(scene.path("shared.hold"), "").unwrap();
+    let mut write = pin!(shared.write(0, NEW));
+    assert_silent("the WRITE", &mut write).await;
+    assert_eq!(source.read(0, 10).await.unwrap(), large[..10]);
+    let mut reads = pin!(try_join_all([shared.read(0, 100), reader.read(0, 100)].map(async |read| {
+        let data = read.await?;
+        assert!(!scene.path("shared.hold").exists(), "a READ is answered before the sync");
+        Ok::<_, SmbError>(data)
+    })));
+    assert_silent("a READ", &mut reads).await;
+    fs::remove_file(scene.path("shared.hold")).unwrap();
+    write.await.unwrap();
+    assert_eq!(reads.await.unwrap(), [NEW, NEW]);
+
+    // A rename delays all output, but no work.
+    fs::write(scene.path("renamed.hold"), "").unwrap();
+    let mut rename = pin!(open.rename("renamed", false));
+    assert_silent("the rename", &mut rename).await;
+    let mut create = pin!(client.open("next"));
+    assert_silent("a later CREATE", &mut create).await;
+    wait::until!(scene.path("next").exists(), "the work of the next request");
+
+    // More output than `smbd` holds makes it wait.
+    let mut reads = pin!(join_all((0..READS).map(|number| source.read(number << 20, 1 << 20))));
+    assert_silent("the READs", &mut reads).await;
+    let mut last = pin!(client.open("last"));
+    assert_silent("the last CREATE", &mut last).await;
+    assert!(!scene.path("last").exists(), "the held output has no bound");
+    fs::remove_file(scene.path("renamed.hold")).unwrap();
+
+    let (renamed, _, reads, _) = tokio::join!(rename, create, reads, last);
+    renamed.unwrap();
+    assert!(reads.into_iter().flat_map(Result::unwrap).eq(large), "the data differ");
+}
+
+/// What a thread has been told about the file that it is copying.
+#[derive(Default)]
+struct Progress {
+    open: Option<Opened>,
+    is_extended: bool,
+    is_written: bool,
+}
+
+/// Like `robocopy /MT`, 32 threads copy files through one connection.
+#[test(EverySamba, Ext4, Long)]
+async fn a_power_cut_during_slow_syncs_takes_nothing_that_any_thread_was_told() {
+    const THREADS: usize = 32;
+    let syncs = controlled_syncs(25 * SLOW);
+    let mut scene =
+        Scene::start_with(Mode::Strict, pair().with_preload(&syncs).with_volume(SHARE, FileSystem::Ext4))
+            .await;
+    let client = scene.client().await;
+    let files = RefCell::new(Vec::<Progress>::new());
+    let copy = async || -> Result<(), SmbError> {
+        loop {
+            let number = files.borrow().len();
+            files.borrow_mut().push(Progress::default());
+            let open = client.tree.create(CreateRequest::durable_v2_with_lease(number.to_string())).await?;
+            files.borrow_mut()[number].open = Some(open.through(&client.tree));
+            open.set_end_of_file(NEW.len() as u64).await?;
+            files.borrow_mut()[number].is_extended = true;
+            open.write(0, NEW).await?;
+            files.borrow_mut()[number].is_written = true;
+        }
+    };
+    let failure = async {
+        wait::until!(files.borrow().len() >= 2 * THREADS, "the second files");
+        wait::let_pass("a random part of their copies", rand::random_range(10..100) * SLOW).await;
+        scene.cut_power([]).await;
+    };
+    tokio::join!(join_all((0..THREADS).map(|_| copy())), failure);
+
+    let (client, mut wrong) = (scene.again(&client).await, Vec::new());
+    for Progress { open, is_extended, is_written } in files.into_inner() {
+        let Some(open) = open else { continue };
+        let found = fs::read(scene.path(open.path()));
+        let is_kept = found
+            .as_ref()
+            .is_ok_and(|it| (!is_extended || it.len() == NEW.len()) && (!is_written || it == NEW));
+        if !is_kept || client.reclaim(&open).await.is_err() {
+            wrong.push(format!("{}: extended: {is_extended}, written: {is_written}, {found:?}", open.path()));
+        }
+    }
+    assert_none("lost", &wrong);
+}
+
+/// Some file systems notice only at the sync that they are full.
+#[test(EverySamba, Root, Long)]
+async fn a_disk_that_is_full_at_the_sync_is_disk_full_for_the_client() {
+    let syncs = controlled_syncs(SLOW);
+    for (mode, aio_write_size) in [(Mode::Strict, "1"), (Mode::Strict, "0"), (Mode::Relaxed, "1")] {
+        let options = pair().with_preload(&syncs).with_share_option("aio write size", aio_write_size);
+        let scene =
+            Scene::start_with(mode, ClusterOptions { fence_agent: mode == Mode::Relaxed, ..options }).await;
+        let client = scene.client().await;
+        for request in [CreateRequest::new("plain"), CreateRequest::durable_v2_with_lease("durable")] {
+            let open = client.tree.create(request).await.unwrap();
+            fs::write(scene.path(&format!("{}.full", open.path())), "").unwrap();
+            let written = open.write(0, NEW).await;
+            if mode == Mode::Strict {
+                assert_refused(written, NtStatus::DISK_FULL);
+                assert_refused(open.copy_chunk(&open, 0, 100, 1).await, NtStatus::DISK_FULL);
+                assert_refused(open.flush().await, NtStatus::DISK_FULL);
+            } else {
+                assert_refused(open.close().await, NtStatus::DISK_FULL);
+            }
+        }
+        client.write("other", NEW).await;
+    }
+}
+
+/// Linux and macOS send a CREATE, a change and a CLOSE as one compound.
+#[test(EverySamba, Long)]
+async fn a_compound_is_answered_when_its_changes_are_synced() {
+    let syncs = controlled_syncs(SLOW);
+    let scene = Scene::start_with(Mode::Strict, pair().with_preload(&syncs)).await;
+    make_dir(&scene.path("folder"));
+    let client = scene.client().await;
+    client.write(r"folder\old", OLD).await;
+    for (path, visit) in
+        [(r"folder\old", Visit::Rename(r"folder\new".into())), (r"folder\new", Visit::Delete)]
+    {
+        fs::write(scene.path("folder.hold"), "").unwrap();
+        let request = CreateRequest { disposition: CreateDisposition::Open, ..CreateRequest::new(path) };
+        let mut compound = pin!(client.tree.visit(&request, &visit));
+        assert_silent(path, &mut compound).await;
+        fs::remove_file(scene.path("folder.hold")).unwrap();
+        compound.await.unwrap();
+    }
+    assert_eq!(fs::read_dir(scene.path("folder")).unwrap().count(), 0);
+}
+
+/// The test's own client can neither sign nor encrypt. `smbclient` asks for no durable handle, and keeps
+/// several requests in flight.
+#[test(Samba, Smbclient, Ext4, Long)]
+async fn what_a_signing_or_encrypting_client_has_saved_survives_a_power_cut() {
+    let syncs = controlled_syncs(SLOW);
+    let options = pair().with_preload(&syncs).with_volume(SHARE, FileSystem::Ext4);
+    let mut scene = Scene::start_with(Mode::Strict, options).await;
+    let dir = tempfile::tempdir().unwrap();
+    let contents = Vec::from_iter((0..20_u32 << 20).map(|at| (at % 251) as u8));
+    fs::write(dir.path().join("local"), &contents).unwrap();
+    let protections = ["sign", "encrypt"];
+    for it in protections {
+        let (address, Credentials { user, password, .. }) =
+            (scene.smbd().address(), scene.cluster.credentials());
+        let commands = format!(
+            "iosize 65536; mkdir {it}; put local {it}/new; rename {it}/new {it}/file; get {it}/file {it}"
+        );
+        let mut smbclient = Command::new(samba().program("smbclient").unwrap());
+        smbclient.current_dir(&dir).arg(format!("//{}/{SHARE}", address.ip()));
+        smbclient.args(["--port", &address.port().to_string(), "--configfile", "/dev/null"]);
+        smbclient.args([
+            "--user",
+            &format!("{user}%{password}"),
+            "--client-protection",
+            it,
+            "--command",
+            &commands,
+        ]);
+        let output = smbclient.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        assert!(fs::read(dir.path().join(it)).unwrap() == contents, "{it}");
+    }
+
+    scene.cut_power([]).await;
+
+    for it in protections {
+        assert!(fs::read(scene.path(it).join("file")).unwrap() == contents, "{it}");
+    }
+}
+
+/// Unlike a client's TREE_DISCONNECT, this command does not wait for the requests in progress.
+#[test(Samba, Long)]
+async fn an_administrator_can_close_a_share_while_a_close_is_held() {
+    let syncs = controlled_syncs(SLOW);
+    let scene = Scene::start_with(Mode::Strict, pair().with_preload(&syncs)).await;
+    make_dir(&scene.path("folder"));
+    let client = scene.client().await;
+    let open = client.tree.create(CreateRequest::new(r"folder\file")).await.unwrap();
+    open.set_delete_pending(true).await.unwrap();
+    fs::write(scene.path("folder.hold"), "").unwrap();
+    let mut close = pin!(open.close());
+    assert_silent("the CLOSE", &mut close).await;
+
+    let mut smbcontrol = Command::new(samba().program("smbcontrol").unwrap());
+    smbcontrol.arg("--configfile").arg(scene.smbd().config_file()).args(["smbd", "close-share", SHARE]);
+    assert!(smbcontrol.status().unwrap().success());
+
+    assert!(matches!(close.await, Err(SmbError::Disconnected { .. })));
+    fs::remove_file(scene.path("folder.hold")).unwrap();
+}
