@@ -30,25 +30,24 @@ async fn everyday_work_waits_for_a_fixed_number_of_syncs_even_while_a_node_is_do
             (Workload::Delete, [0, 0, 1, 0]),
             (Workload::Read, [0, 0, 0, 0]),
         ] {
-            let syncs = benchmark.run(workload, 1, 1).await.unwrap().map(|cost| cost.syncs);
+            let syncs = benchmark.run(workload, 1, 1, 1).await.unwrap().map(|cost| cost.syncs);
             assert_eq!(syncs, expected.map(f64::from), "{workload}, nodes down: {nodes_down}");
         }
     }
 }
 
-/// This test needs an idle machine. `smbd` announces to the cluster that it is about to change a file, and
-/// the announcement is valid for a limited time. Under load it expires, and renewing it takes an extra
-/// commit.
+/// This test needs an idle machine. Under load, a file can come to rest between two requests, and its next
+/// change then takes an extra commit.
 #[test(Samba, Long, Alone)]
 async fn everyday_work_waits_for_a_bounded_number_of_commits() {
     let benchmark = start(Duration::ZERO).await;
     for (workload, strict_max, relaxed_max) in [
         (Workload::ExplorerCopy, 4.0, 0.0),
         (Workload::Unzip, 3.0, 0.0),
-        (Workload::Save, 6.0, 5.0),
+        (Workload::Save, 10.0, 6.0),
         (Workload::Delete, 4.0, 4.0),
     ] {
-        let [.., strict, relaxed] = benchmark.run(workload, 1, 1).await.unwrap().map(|cost| cost.commits);
+        let [.., strict, relaxed] = benchmark.run(workload, 1, 1, 1).await.unwrap().map(|cost| cost.commits);
         assert!((1.0..=strict_max).contains(&strict), "{workload}, strict: {strict}");
         assert!(relaxed <= relaxed_max, "{workload}, relaxed: {relaxed}");
     }
@@ -89,7 +88,7 @@ async fn an_idle_node_rarely_writes_sends_and_wakes_smbd() {
     // Heartbeats, reports and occasional probes add up to about 600 MB a day. If every link check were padded
     // to a full packet, the total would be several GB.
     assert!((1.0..=700e6).contains(&day.sent), "{day:?}");
-    // Allow slightly more than two wake-ups a second, because the measured period may both begin and end with
-    // one.
-    assert!((1.0..=2.05).contains(&day.wake_ups_per_second()), "{day:?}");
+    // The self-fence takes two wake-ups a second, and the look at the files one in two seconds. Allow
+    // slightly more, because the measured period may both begin and end with one.
+    assert!((1.0..=2.6).contains(&day.wake_ups_per_second()), "{day:?}");
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::Result;
-use futures::future::try_join_all;
+use futures::{StreamExt, TryStreamExt, future::try_join_all, stream};
 use nix::unistd::syncfs;
 use node::cluster::config::Profile;
 use tokio::{
@@ -24,7 +24,7 @@ use crate::{
     cluster::{ClusterOptions, Disks},
     cluster_fs::FsKind,
     linux::{Guest, MOUNT_OPTIONS, programs::Program},
-    net,
+    machines, net,
     preload::Preload,
     relay::{Callers, RelayNetwork},
     samba::{DurabilityMode, SambaTools, SmbdOptions},
@@ -36,6 +36,9 @@ use crate::{
 /// that other load on the machine affects them equally.
 const TURNS: u32 = 5;
 
+/// The number of other clients in [`Workload::BesideReaders`].
+const READERS: u32 = 100;
+
 /// The address of the harness in the network of a [`Guest`].
 const BRIDGE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 
@@ -45,6 +48,9 @@ pub struct EverydayBenchmark {
     /// The measured median round-trip time between two machines. This is a lower bound for the time of a
     /// commit.
     pub round_trip: Duration,
+    /// Whether the storage has a fence. That needs root, and makes a CLOSE in a `relaxed` share wait for a
+    /// sync.
+    pub has_fence: bool,
     /// The servers, each with the address at which clients reach it.
     servers: Vec<(Server, SocketAddr)>,
     _network: RelayNetwork,
@@ -94,7 +100,8 @@ impl EverydayBenchmark {
         let control = Server::control(ClusterOptions { smbd: alone, ..cluster.clone() }).await?;
         let smbd = smbd([strict, relaxed], modes);
         let wires = !delay.is_zero();
-        let mut cluster = ClusterOptions { disks, smbd, wires, wire_delay: delay, ..cluster };
+        let fence_agent = storage.is_none() && machines::has_entered_network();
+        let mut cluster = ClusterOptions { fence_agent, disks, smbd, wires, wire_delay: delay, ..cluster };
         // Raise the budgets so that `hold` can make 200,000 opens for one user.
         cluster.limits.extend(["state_bytes_max", "user_bytes_max"].map(|limit| (limit, 768 << 20)));
         let mut network = RelayNetwork::with_delay(delay);
@@ -105,7 +112,8 @@ impl EverydayBenchmark {
         }
         let round_trip = measure_round_trip(delay).await?;
         servers[1].0.settle().await?;
-        Ok(Self { round_trip, servers, syncs, _network: network, _slow_syncs: slow_syncs })
+        let has_fence = fence_agent || storage.is_some();
+        Ok(Self { round_trip, has_fence, servers, syncs, _network: network, _slow_syncs: slow_syncs })
     }
 
     /// Kills a node that is neither the leader nor the node that serves the clients.
@@ -117,11 +125,13 @@ impl EverydayBenchmark {
         Ok(())
     }
 
-    /// Runs a workload on each share, divided among `clients` clients. Returns each share's cost per unit of
-    /// work (a file, a save or a MiB).
-    pub async fn run(&self, workload: Workload, files: u32, clients: u32) -> Result<[Cost; 4]> {
-        let units = (workload.units(files) / TURNS / clients).max(1);
-        let mut trees = Vec::new();
+    /// Runs a workload on each share, divided among `clients` connections with `threads` threads each.
+    /// Returns each share's cost per unit of work (a file, a save or a MiB).
+    pub async fn run(&self, workload: Workload, files: u32, clients: u32, threads: u32) -> Result<[Cost; 4]> {
+        // Give each thread several files, so that the threads do not just work in step.
+        let units = (workload.units(files) / TURNS / clients / threads).max(if threads > 1 { 5 } else { 1 });
+        let readers = if workload == Workload::BesideReaders { READERS } else { 0 };
+        let (mut trees, mut trees_of_readers) = (Vec::new(), Vec::new());
         for (share, name) in Self::SHARES.into_iter().enumerate() {
             let (server, address) = self.server_of(share);
             let connect = async |_| {
@@ -129,16 +139,18 @@ impl EverydayBenchmark {
                 session.tree_connect(&format!(r"\\{}\{name}", address.ip())).await
             };
             trees.push(try_join_all((0..clients).map(connect)).await?);
+            trees_of_readers.push(stream::iter(0..readers).then(connect).try_collect::<Vec<_>>().await?);
         }
         in_turns(async |share| {
             let root = self.root_of(share);
-            let homes = Vec::from_iter((0..clients).map(|_| new_home()));
-            let workers = trees[share].iter().zip(&homes);
+            let homes = Vec::from_iter((0..clients * threads).map(|_| new_home()));
+            let workers = trees[share].iter().cycle().zip(&homes);
             let workers =
                 workers.map(|(tree, home)| Worker::prepare(workload, units, tree, &root, home.clone()));
             let mut workers = try_join_all(workers).await?;
+            workers[0].add_readers(&trees_of_readers[share]).await?;
             let cost = self
-                .measure(share, units * clients, try_join_all(workers.iter_mut().map(Worker::run)))
+                .measure(share, units * clients * threads, try_join_all(workers.iter_mut().map(Worker::run)))
                 .await?;
             try_join_all(workers.into_iter().map(Worker::finish)).await?;
             // Truncate the large files to free their space. Do not delete any files, because new files would

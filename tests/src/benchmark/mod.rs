@@ -6,6 +6,7 @@
 mod everyday;
 mod failover;
 mod idle;
+mod netbench;
 mod peers;
 mod reclaims;
 mod shared_file;

@@ -7,7 +7,8 @@ use clap::ValueEnum;
 use derive_more::Display;
 use futures::{StreamExt, TryStreamExt, stream};
 
-use crate::smb_client::{CreateRequest, Opened, Tree};
+use super::netbench;
+use crate::smb_client::{CreateRequest, Lease, LeaseState, LockElement, Opened, Tree};
 
 /// The contents of a small file.
 const SMALL: [u8; 4096] = [1; _];
@@ -25,7 +26,8 @@ const PER_DIRECTORY: u32 = 100;
 /// time of the original file.
 const SOURCE_TIME: u32 = 1_000_000_000;
 
-/// A kind of everyday work. Each client works in its own directory, and uses only durable opens.
+/// A kind of everyday work. Each client works in its own directory. Opens are durable unless a variant says
+/// otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display, ValueEnum)]
 #[display(rename_all = "kebab-case")]
 pub enum Workload {
@@ -43,13 +45,30 @@ pub enum Workload {
     Read,
     /// Writes 1 MiB of a large file, with eight writes in flight.
     LargeCopy,
+    /// Copies a file of 4 KiB as smbclient does: without a durable handle, and without setting its times.
+    Put,
+    /// Changes a record of a shared database: locks, writes and unlocks, without a lease or a durable handle.
+    Database,
+    /// Writes once to a file on which 100 other clients have read leases.
+    BesideReaders,
+    /// Plays the start of the NetBench trace from Debian's package dbench. Runs only if it is selected.
+    NetBench,
 }
 
 impl Workload {
     /// Returns how many units of work (files, saves or MiB) this workload should process. `files` is the size
     /// of the run, expressed as a number of small files.
     pub(super) fn units(self, files: u32) -> u32 {
-        if self == Self::Save { files / 2 } else { files }
+        match self {
+            Self::Save => files / 2,
+            Self::BesideReaders | Self::NetBench => 1,
+            _ => files,
+        }
+    }
+
+    /// Whether it makes sense to divide the work among threads on one connection, as `robocopy /MT` does.
+    pub fn has_threads(self) -> bool {
+        matches!(self, Self::ExplorerCopy | Self::Unzip | Self::Delete)
     }
 }
 
@@ -62,6 +81,8 @@ pub(super) struct Worker<'a> {
     /// A file that is opened before the measurement, and is still open after it. `Save` replaces this file,
     /// and `LargeCopy` writes to it.
     held: Option<Opened>,
+    /// The opens of [`Self::add_readers`].
+    readers: Vec<Opened>,
 }
 
 impl<'a> Worker<'a> {
@@ -76,10 +97,14 @@ impl<'a> Worker<'a> {
     ) -> Result<Self> {
         let has_files = matches!(workload, Workload::Read | Workload::Delete);
         make_tree(&root.join(&home), units, has_files)?;
-        let mut worker = Self { workload, units, share, home, held: None };
+        let mut worker = Self { workload, units, share, home, held: None, readers: Vec::new() };
         // Open a file before the measurement begins. The first open on a connection is untypical, because the
         // shim never defers the replication of that open.
-        let held = worker.open("file").await?;
+        let held = match workload {
+            Workload::Database => share.create(CreateRequest::new(worker.path("file"))).await?,
+            Workload::BesideReaders => share.create(worker.shared_open()).await?,
+            _ => worker.open("file").await?,
+        };
         if workload == Workload::LargeCopy {
             held.set_end_of_file(u64::from(units) * MEBIBYTE as u64).await?;
         }
@@ -88,11 +113,25 @@ impl<'a> Worker<'a> {
         Ok(worker)
     }
 
+    /// Lets each of `readers` open the worker's file with a durable handle and a read lease.
+    pub(super) async fn add_readers(&mut self, readers: &[Tree]) -> Result<()> {
+        for reader in readers {
+            let open = reader.create(self.shared_open()).await?;
+            ensure!(open.is_durable(), "a reader has got no durable handle");
+            self.readers.push(open);
+        }
+        Ok(())
+    }
+
     /// Runs the workload. This is the part that the benchmark times.
     pub(super) async fn run(&mut self) -> Result<()> {
         match self.workload {
             Workload::LargeCopy => self.copy_large_file().await,
             Workload::Save => self.save_repeatedly().await,
+            Workload::Put => self.put_files().await,
+            Workload::Database => self.change_records().await,
+            Workload::BesideReaders => write(self.held.as_ref().context("no file is open")?, 0, &SMALL).await,
+            Workload::NetBench => netbench::play(self.share, &self.home).await,
             Workload::Read => self.for_each_file(read).await,
             Workload::Delete => {
                 self.for_each_file(async |open| Ok(open.set_delete_pending(true).await?)).await
@@ -110,7 +149,9 @@ impl<'a> Worker<'a> {
 
     /// Closes what is still open.
     pub(super) async fn finish(self) -> Result<()> {
-        self.held.context("no file is open")?.close().await?;
+        for open in self.readers.iter().chain(&self.held) {
+            open.close().await?;
+        }
         Ok(())
     }
 
@@ -119,6 +160,25 @@ impl<'a> Worker<'a> {
             let open = self.open(&name_of(number)).await?;
             work(&open).await?;
             open.close().await?;
+        }
+        Ok(())
+    }
+
+    async fn put_files(&self) -> Result<()> {
+        for number in 0..self.units {
+            let open = self.share.create(CreateRequest::new(self.path(&name_of(number)))).await?;
+            write(&open, 0, &SMALL).await?;
+            open.close().await?;
+        }
+        Ok(())
+    }
+
+    async fn change_records(&self) -> Result<()> {
+        let open = self.held.as_ref().context("no file is open")?;
+        for record in 0..self.units {
+            open.lock(&[LockElement::exclusive(u64::MAX / 2, 1)]).await?;
+            write(open, record, &SMALL).await?;
+            open.lock(&[LockElement::unlock(u64::MAX / 2, 1)]).await?;
         }
         Ok(())
     }
@@ -144,6 +204,10 @@ impl<'a> Worker<'a> {
         let data = vec![1; MEBIBYTE];
         let writes = stream::iter(0..self.units).map(|block| write(open, block, &data));
         writes.buffer_unordered(IN_FLIGHT).try_collect().await
+    }
+
+    fn shared_open(&self) -> CreateRequest {
+        CreateRequest::new(self.path("file")).with_lease(Lease::request(LeaseState::READ_HANDLE)).durable_v2()
     }
 
     fn path(&self, name: &str) -> String {

@@ -10,7 +10,7 @@
 //! - *Everyday*: each [`Workload`] runs with each value of `holdfast:durability`, and on plain `smbd` with
 //!   and without `sync always`. This is repeated on fast and slow disks, and both with all nodes up and with
 //!   one node down. `--programs` adds SQLite and git as workloads.
-//! - *Reclaims*: how long one client takes to reclaim many handles after its node has died. The baseline is
+//! - *Reclaims*: how long clients take to reclaim many handles after their node has died. The baseline is
 //!   the same reclaims on plain `smbd` after a lost connection.
 //! - *Idle* and *soak*: how many bytes an idle cluster writes and sends, and how much memory a sidecar uses
 //!   after hours of work.
@@ -84,21 +84,26 @@ struct Arguments {
     #[arg(long, value_name = "N", default_value_t = 0)]
     beside: u32,
     /// The kinds of everyday work.
-    #[arg(long, value_name = "WORK", value_enum, value_delimiter = ',', default_values_t = Workload::value_variants().to_vec())]
+    #[arg(long, value_name = "WORK", value_enum, value_delimiter = ',', default_values_t = Workload::value_variants().iter().copied().filter(|it| *it != Workload::NetBench))]
     workloads: Vec<Workload>,
     /// Also run real programs as everyday work, through the Linux SMB client. Needs root, and a kernel from
     /// `tests/linux/make`.
     #[arg(long, value_enum, value_delimiter = ',', num_args = 0.., default_missing_values = ["sqlite", "git"])]
     programs: Vec<Program>,
-    /// Number of handles that one client reclaims; 0 skips this part.
+    /// Number of handles that are reclaimed; 0 skips this part.
     #[arg(long, value_name = "N", default_value_t = 5000)]
     handles: u32,
     /// The length of the soak.
     #[arg(long, value_name = "N", default_value_t = 120, value_parser = clap::value_parser!(u64).range(4..100_000))]
     minutes: u64,
-    /// Number of clients among which the everyday work is divided. The work runs once with each value.
+    /// Number of clients among which the everyday work and the reclaims are divided. They run once with each
+    /// value.
     #[arg(long, value_name = "N", value_delimiter = ',', default_value = "1")]
     clients: Vec<NonZeroU32>,
+    /// Number of threads on each connection, in the everyday work with small files. It runs once with each
+    /// value.
+    #[arg(long, value_name = "N", value_delimiter = ',', default_value = "1,8")]
+    threads: Vec<NonZeroU32>,
     /// Round-trip time between any two machines during everyday work, in µs. The work runs once with each
     /// value; 0 means loopback without added delay.
     #[arg(long, value_name = "US", value_delimiter = ',', default_value = "0")]
@@ -161,7 +166,7 @@ enum Part {
     /// The time until a client has reclaimed its handles, for each of several kinds of fault. Runs only if it
     /// is selected.
     Deaths,
-    /// One client reclaims many handles. Runs only if it is selected.
+    /// Clients reclaim many handles. Runs only if it is selected.
     Reclaims,
     /// What an idle node writes and sends. Runs only if it is selected.
     Idle,
@@ -192,7 +197,7 @@ const WARM_UP: usize = 50;
 
 /// Runs the program with the arguments of this process.
 pub fn main() -> ExitCode {
-    super::main(super::Network::IfNeeded, measure)
+    super::main(super::Network::IfPossible, measure)
 }
 
 async fn measure(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
@@ -331,7 +336,10 @@ async fn measure_comparison(
         figures["everyday"] = everyday(arguments, tools).await?;
     }
     if arguments.wants(Part::Reclaims) && arguments.handles > 0 {
-        figures["reclaims"] = reclaims(start().await?, arguments.handles).await?;
+        for clients in arguments.clients.iter().map(|clients| clients.get()) {
+            let name = if clients == 1 { "reclaims".to_owned() } else { format!("reclaims_of_{clients}") };
+            figures[name] = reclaims(start().await?, arguments.handles, clients).await?;
+        }
     }
     let cluster = || comparison.cluster(program.clone(), tools.clone()).with_profile(profile);
     if arguments.wants(Part::Idle) {
@@ -545,10 +553,11 @@ async fn everyday(arguments: &Arguments, tools: &SambaTools) -> Result<Value, Bo
                     benchmark.lose_node().await?;
                 }
                 println!(
-                    "Syncs of {sync_ms} ms, round trips of {round_trip_ms:.2} ms, nodes down: {nodes_down}."
+                    "Syncs of {sync_ms} ms, round trips of {round_trip_ms:.2} ms, fence: {}, nodes down: {nodes_down}.",
+                    if benchmark.has_fence { "yes" } else { "no" }
                 );
                 let work = everyday_table(arguments, &benchmark, guest.as_ref(), &mounts).await?;
-                tables.push(json!({ "sync_ms": sync_ms, "round_trip_ms": round_trip_ms, "nodes_down": nodes_down, "work": work }));
+                tables.push(json!({ "sync_ms": sync_ms, "fence": benchmark.has_fence, "round_trip_ms": round_trip_ms, "nodes_down": nodes_down, "work": work }));
             }
             if let Some(guest) = &guest {
                 guest.sh(&format!("umount {}", mounts.join(" "))).await?;
@@ -564,10 +573,10 @@ async fn everyday_table(
     guest: Option<&Guest>,
     mounts: &[String],
 ) -> Result<Value, Box<dyn Error>> {
-    println!("{:<10}clients{}", "", EverydayBenchmark::SHARES.map(|name| format!("{name:>23}")).concat());
+    println!("{:<22}clients{}", "", EverydayBenchmark::SHARES.map(|name| format!("{name:>23}")).concat());
     let mut table = json!({});
     let mut add_row = |name: String, clients: u32, costs: [Cost; 4]| {
-        print!("{name:<14}{clients:>3}");
+        print!("{name:<26}{clients:>3}");
         for (share, Cost { time, syncs, commits }) in EverydayBenchmark::SHARES.into_iter().zip(costs) {
             let ms = time.as_secs_f64() * 1000.0;
             let ratio = time.div_duration_f64(costs[0].time);
@@ -579,7 +588,16 @@ async fn everyday_table(
     };
     for &workload in &arguments.workloads {
         for clients in arguments.clients.iter().map(|clients| clients.get()) {
-            add_row(workload.to_string(), clients, benchmark.run(workload, arguments.files, clients).await?);
+            for threads in
+                arguments.threads.iter().map(|it| it.get()).filter(|it| *it == 1 || workload.has_threads())
+            {
+                let name = if threads == 1 {
+                    workload.to_string()
+                } else {
+                    format!("{workload}, {threads} threads")
+                };
+                add_row(name, clients, benchmark.run(workload, arguments.files, clients, threads).await?);
+            }
         }
     }
     for (&program, guest) in arguments.programs.iter().zip(guest.iter().cycle()) {
@@ -591,11 +609,11 @@ async fn everyday_table(
     Ok(table)
 }
 
-async fn reclaims(mut pair: Pair, handles: u32) -> Result<Value, Box<dyn Error>> {
-    let [without, with] = pair.reclaims(handles).await?.map(|time| time.as_secs_f64());
+async fn reclaims(mut pair: Pair, handles: u32, clients: u32) -> Result<Value, Box<dyn Error>> {
+    let [without, with] = pair.reclaims(handles, clients).await?.map(|time| time.as_secs_f64());
     let ratio = with / without;
     println!(
-        "{handles} handles of one client are back after {with:.2} s, and on plain smbd after {without:.2} s: {ratio:.2}.\n"
+        "{handles} handles of {clients} client(s) are back after {with:.2} s, and on plain smbd after {without:.2} s: {ratio:.2}.\n"
     );
     Ok(json!({ "handles": handles, "seconds": { "without": without, "with": with }, "ratio": ratio }))
 }
