@@ -25,6 +25,8 @@ impl Returned {
             others
                 .push(share.create(CreateRequest::durable_v2_with_lease(number.to_string())).await.unwrap());
         }
+        // A file that is being changed would be reported after its reclaim, which takes a commit.
+        cluster.wait_until_at_rest(0).await.unwrap();
         cluster.kill_smbd(0).unwrap();
         cluster.wait_for_failover(1, |failover| failover.waiting == HANDLES as u64).await.unwrap();
         let (session, share) = cluster.connect(&client, 1).await.unwrap();
