@@ -44,7 +44,7 @@ async fn everyday_work_waits_for_a_bounded_number_of_commits() {
     for (workload, strict_max, relaxed_max) in [
         (Workload::ExplorerCopy, 4.0, 0.0),
         (Workload::Unzip, 3.0, 0.0),
-        (Workload::Save, 10.0, 6.0),
+        (Workload::Save, 8.0, 5.0),
         (Workload::Delete, 4.0, 4.0),
     ] {
         let [.., strict, relaxed] = benchmark.run(workload, 1, 1, 1).await.unwrap().map(|cost| cost.commits);
