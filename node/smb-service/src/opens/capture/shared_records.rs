@@ -2,7 +2,7 @@
 
 use std::cell::LazyCell;
 
-use samba::records::{BrlockEntry, LockingRecord, ServerId, SharedRecord, lease_record_key};
+use samba::records::{BrlockEntry, LockingRecord, ServerId, ShareModes, SharedRecord, lease_record_key};
 use samba::{ImageChange, ImageError, OpenImage};
 use shim_protocol::{Database, Record, Reply};
 use statedb::{CloseReason, DurableFileId, FileKey, LeaseId, Open, OpenDescription, Outcome, Rejection};
@@ -90,11 +90,16 @@ pub(super) async fn catch_up(
     handle: Option<&shim_protocol::HandleState>,
     connection: &SmbdConnection,
 ) -> Result<(), Refused> {
-    let Some((local, _in_order)) = opens.lock_open(id).await else { return Ok(()) };
+    let Some((mut local, _in_order)) = opens.lock_open(id).await else { return Ok(()) };
     let layout = opens.smbd.layout()?;
     let changed = connection.sent_ahead();
     if changed.is_empty() {
         return Err(Refused::Unreported);
+    }
+    if let Some(record) = changed.iter().find(|record| record.database == Database::Locking) {
+        let locking = LockingRecord::decode(layout, record.value.as_deref().unwrap_or_default())?;
+        local.description.delete_on_close |=
+            would_own_mark(&OpenImage::of(&local.description, layout)?, locking.share_modes());
     }
     let change = |image: &mut OpenImage| {
         let before = image.clone();
@@ -224,7 +229,10 @@ fn effects_of_share_modes(
                 effects.moved.push(LocalOpen { description, ..local });
             }
             ImageChange::Changed => {
-                effects.changed.push((local.committed, described(&image, &local.description)));
+                let mut known = local.description;
+                known.delete_on_close |=
+                    local.process == Some(process) && would_own_mark(&before, share_modes);
+                effects.changed.push((local.committed, described(&image, &known)));
             }
             // Another process has removed the open's share-mode entry. That is a purge, which smbd does only
             // if the open is disconnected or its process is dead. The open's own record stays in place, so
@@ -248,6 +256,12 @@ fn effects_of_share_modes(
         }
     }
     Ok(effects)
+}
+
+/// Whether a mark for deletion in `share_modes` can only come from the open of `before`. The commit of the
+/// mark then includes that fact, and the handle's state needs no second one.
+fn would_own_mark(before: &OpenImage, share_modes: Option<&ShareModes>) -> bool {
+    !before.is_marked_for_deletion() && share_modes.is_some_and(|share_modes| share_modes.entries.len() == 1)
 }
 
 fn loss_of_caching(before: &OpenImage) -> MinorChange {
