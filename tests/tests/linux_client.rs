@@ -2,7 +2,9 @@
 
 use harness::linux::programs::{self, Program, Report};
 use harness::linux::{Fault, Guest, Kernel, MOUNT_OPTIONS, Service};
+use harness::machines::Machine;
 
+use crate::data_safety::held_responses::{SLOW, controlled_syncs};
 use crate::prelude::*;
 
 async fn sqlite_through(
@@ -76,4 +78,45 @@ fn files_that_were_saved_before_a_death_can_be_renamed_and_opened_and_none_count
             service.cluster.wait_for_failover((dead + 1) % 3, |failover| failover.purged > 0).await;
         assert_eq!(failover.unwrap().lost, 0);
     });
+}
+
+/// Each of 32 programs saves one file after the other, and prints its name when the rename has returned. It
+/// stops at its first error, because the kernel does not repeat every request.
+#[test(Samba, Ext4, Linux("current"), Long)]
+fn what_was_saved_through_two_signed_or_encrypted_channels_survives_a_power_cut() {
+    const SAVE: &str = "n=0; while [ ! -e stop ] && n=$((n + 1)) && echo $p-$n >$p.new && mv $p.new $p-$n; \
+                        do echo $p-$n; done";
+    let syncs = controlled_syncs(5 * SLOW);
+    for protection in ["sign", "seal"] {
+        in_network(async {
+            let mut options = separate().with_preload(&syncs);
+            let interfaces = format!("eth0 \"{}/24;capability=RSS\"", Machine::free_address());
+            options.smbd.global_options.push(("interfaces".to_owned(), interfaces));
+            let mut service = Service::start(options).await.unwrap();
+            let mut guest = Guest::boot(Kernel::Current).await.unwrap();
+            let options = format!("{MOUNT_OPTIONS},{protection},multichannel,max_channels=2");
+            let mount = service.mount(&mut guest, &options).await.unwrap().path;
+            let channels = "grep 'Extra Channels: 1' /proc/fs/cifs/DebugData";
+            wait::until!(guest.sh(channels).await, "the second channel");
+            let share = service.cluster.site().share_dir();
+
+            let save = format!("cd {mount}; for p in $(seq 32); do ({SAVE}) 2>/dev/null & done; wait");
+            let fail = async {
+                wait::until!(fs::read_dir(&share).unwrap().count() > 100, "some files");
+                service.inject(Fault::PowerCut).await.unwrap();
+                make_file(&share.join("stop"), b"");
+            };
+            let (saved, ()) = tokio::join!(guest.sh(&save), fail);
+
+            let saved = saved.unwrap();
+            assert!(saved.lines().count() >= 32, "{saved}");
+            for name in saved.lines() {
+                assert_eq!(
+                    fs::read_to_string(share.join(name)).ok(),
+                    Some(format!("{name}\n")),
+                    "{protection}"
+                );
+            }
+        });
+    }
 }

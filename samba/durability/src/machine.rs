@@ -88,8 +88,6 @@ pub enum SyncResult {
     Done,
     /// Its result is unknown, so it has to be repeated.
     Cancelled,
-    /// It was not possible, for example for lack of descriptors. The storage itself has not failed.
-    NotStarted,
     /// The storage may have lost data.
     Failed(Errno),
 }
@@ -101,15 +99,14 @@ pub enum Action<R> {
     Sync,
     /// Commit an announcement before the next action. If that fails, call [`Machine::announcement_fails`].
     Announce(Announcement),
-    /// Commit the file's current size and times before the next action. This makes the opens clean.
+    /// Report the file's current size and times. This makes the opens clean. The process need not wait for
+    /// the commit, but no later announcement may overtake it.
     Report {
         /// Whether the file stays in the state "being changed".
         is_changing: bool,
     },
     /// The response no longer waits for this file. After an error, it must not report success.
     Release(R, Result<(), Errno>),
-    /// End the process without a response. Otherwise a handle could come back without an acknowledged change.
-    Exit,
 }
 
 /// The changes of one file in one process. The methods that take `&mut self` are the events. After each of
@@ -123,8 +120,8 @@ pub struct Machine<R> {
     round: Round,
     responses: VecDeque<Response<R>>,
     cluster: Cluster,
-    /// The worst result of any sync. After a failure, the page cache may differ from the storage for ever.
-    worst_sync: SyncResult,
+    /// Whether any sync has failed. The page cache may then differ from the storage for ever.
+    has_failed: bool,
     /// The error of a sync that no client has got yet.
     error: Option<Errno>,
 }
@@ -186,7 +183,7 @@ impl<R> Default for Machine<R> {
             round: Round::default(),
             responses: VecDeque::new(),
             cluster: Cluster::default(),
-            worst_sync: SyncResult::Done,
+            has_failed: false,
             error: None,
         }
     }
@@ -257,6 +254,13 @@ impl<R> Machine<R> {
         }
     }
 
+    /// Something else may have left a change unsynced, which the next report would include.
+    pub fn may_be_unsynced(&mut self) {
+        if self.is_synced() {
+            self.finds(Change::Incidental);
+        }
+    }
+
     /// A response is ready, and has to `wait`. `takes_error` says whether it can tell the client of an error.
     /// If so, it also gets the error of an earlier sync, which the kernel does not report twice.
     pub fn responds(&mut self, response: R, wait: Wait, takes_error: bool) {
@@ -282,7 +286,7 @@ impl<R> Machine<R> {
         }
         let Round { covers, result, .. } = std::mem::take(&mut self.round);
         match result {
-            Some(SyncResult::Done | SyncResult::NotStarted) => self.changes.synced = covers,
+            Some(SyncResult::Done) => self.changes.synced = covers,
             // The error may concern any data that were in the page cache, so it fails all waiting responses.
             Some(SyncResult::Failed(error)) => {
                 self.changes.synced = self.changes.last;
@@ -294,13 +298,9 @@ impl<R> Machine<R> {
 
     /// A sync of the file ends that the machine has not asked for. Only a failure matters.
     pub fn other_sync_ends(&mut self, result: SyncResult) {
-        if result <= SyncResult::Cancelled {
-            return;
-        }
-        self.worst_sync = self.worst_sync.max(result);
-        if let SyncResult::Failed(error) = result {
-            self.error = Some(error);
-        }
+        let SyncResult::Failed(error) = result else { return };
+        self.has_failed = true;
+        self.error = Some(error);
         if self.round.running > 0 {
             self.round.result = self.round.result.max(Some(result));
         }
@@ -411,10 +411,6 @@ impl<R> Machine<R> {
 
     fn next_release(&mut self) -> Option<Action<R>> {
         let position = self.responses.iter().position(|response| self.is_due(response))?;
-        let counts_as_clean = self.mode == Mode::Persistent || !self.cluster.marks.is_dirty;
-        if self.worst_sync == SyncResult::NotStarted && self.has_opens && counts_as_clean {
-            return Some(Action::Exit);
-        }
         let Response { response, takes_error, error, .. } = self.responses.remove(position)?;
         // A write that is still in flight may have lost its data too.
         if takes_error && error.is_some() && self.changes.in_flight == 0 && self.round.running == 0 {
@@ -491,10 +487,10 @@ impl<R> Machine<R> {
         self.changes.in_flight > 0
     }
 
-    /// Whether a sync has failed, or was not possible.
+    /// Whether a sync has failed.
     #[must_use]
     pub fn has_failed(&self) -> bool {
-        self.worst_sync != SyncResult::Done
+        self.has_failed
     }
 
     /// Whether a report is yet to come.

@@ -5,7 +5,7 @@
 //! its end. Syncs end in any order, and only one of them gets an error. A power cut may keep the times of a
 //! file without its data. The times follow no clock.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use shim_protocol::{FileStamp, FileState};
@@ -64,10 +64,21 @@ struct Process {
     revealed: Changes,
     /// Whether the other process has begun to change the data since the open.
     is_cache_stale: bool,
-    /// Whether the other process was in the middle of a change when the file was last reported.
+    /// Whether the other process has changed the file between the last report and its commit.
     has_raced: bool,
     reported: FileStamp,
-    has_exited: bool,
+    /// The reports that the cluster has not committed yet, each with the value of `has_raced` so far.
+    outbox: VecDeque<(FileSynced, bool)>,
+}
+
+impl Process {
+    /// Returns false if there is no report.
+    fn commit_report(&mut self, cluster: &mut OneServer) -> bool {
+        let Some((report, has_raced)) = self.outbox.pop_front() else { return false };
+        self.has_raced = has_raced;
+        assert_eq!(cluster.ask(Request::FileSynced(report)), Outcome::Updated);
+        true
+    }
 }
 
 struct World {
@@ -91,10 +102,7 @@ impl World {
 
     fn step(&mut self) {
         let at = self.random.random_range(0..2);
-        if self.processes[at].has_exited {
-            return;
-        }
-        match self.random.random_range(0..40) {
+        match self.random.random_range(0..44) {
             // The second process changes less, so that the first often keeps its lease.
             0..=3 if at == 0 || self.random.random_bool(0.3) => self.begin_change(at),
             4..=11 => self.advance_change(at),
@@ -105,6 +113,7 @@ impl World {
             34..=35 => self.flush(at),
             36..=38 => self.look(at),
             39 if self.has_faults => self.fail(at),
+            40.. => self.commit_report(at),
             _ => {}
         }
         self.act(at);
@@ -132,6 +141,7 @@ impl World {
         self.begun += 1;
         let other = &mut self.processes[1 - at];
         other.is_cache_stale |= other.open.is_some() && change == Change::Data;
+        other.outbox.iter_mut().for_each(|(_, has_raced)| *has_raced = true);
     }
 
     /// Lets a change reach the page cache, or end if it has.
@@ -171,12 +181,13 @@ impl World {
         *result = Some(if has_error { SyncResult::Failed(5) } else { SyncResult::Done });
     }
 
+    fn commit_report(&mut self, at: usize) {
+        self.processes[at].commit_report(&mut self.cluster);
+    }
+
     fn fail(&mut self, at: usize) {
-        let result = [SyncResult::Cancelled, SyncResult::NotStarted][self.random.random_range(0..2)];
-        let has_open = self.processes[at].open.is_some();
         match self.processes[at].syncs.iter_mut().find(|sync| sync.result.is_none()) {
-            // Without a durable open, a sync that cannot be started leaves a change as plain Samba does.
-            Some(sync) if has_open && self.random.random() => sync.result = Some(result),
+            Some(sync) if self.random.random() => sync.result = Some(SyncResult::Cancelled),
             _ => {
                 self.disk.lost.extend(self.disk.cached.iter().filter(|it| !self.disk.stable.contains(it)));
                 self.processes.iter_mut().for_each(|process| process.has_error = true);
@@ -188,8 +199,8 @@ impl World {
         let is_unsynced = self.is_unsynced();
         let machine = &mut self.processes[at].machine;
         if machine.needs_ticks() {
-            if is_unsynced && machine.is_synced() {
-                machine.finds(Change::Incidental);
+            if is_unsynced {
+                machine.may_be_unsynced();
             }
             machine.tick();
             self.act(at);
@@ -257,11 +268,12 @@ impl World {
     fn act(&mut self, at: usize) {
         let has_raced = !self.processes[1 - at].in_flight.is_empty() || self.is_unsynced();
         let (process, cached) = (&mut self.processes[at], self.disk.cached.len());
-        while let Some(action) = process.machine.next_action().filter(|_| !process.has_exited) {
+        while let Some(action) = process.machine.next_action() {
             let (file, opens) = (FILE, Vec::from_iter(process.open));
             match action {
                 Action::Sync => process.syncs.push(Sync { covers: cached, result: None }),
                 Action::Announce(it) => {
+                    while process.commit_report(&mut self.cluster) {}
                     let report =
                         FileChanging { file, opens, changes_data: it.changes_data, is_dirty: it.is_dirty };
                     if !(it.is_repeated && self.cluster.state.reflects(self.cluster.owner, &report)) {
@@ -270,17 +282,16 @@ impl World {
                 }
                 Action::Report { is_changing } => {
                     assert!(process.in_flight.is_empty(), "a report during a change");
-                    (process.reported, process.has_raced) = (stamp(cached), has_raced);
+                    process.reported = stamp(cached);
                     let synced = replicated(process.reported);
                     let report = FileSynced { file, opens, is_changing, unchanged_until_ns: 0, synced };
-                    assert_eq!(self.cluster.ask(Request::FileSynced(report)), Outcome::Updated);
+                    process.outbox.push_back((report, has_raced));
                 }
                 Action::Release(Response::Acknowledges(changes), Ok(())) => {
                     process.acknowledged.extend(changes)
                 }
                 Action::Release(Response::Acknowledges(_), Err(_)) => {}
                 Action::Release(Response::Reveals(changes), _) => process.revealed.extend(changes),
-                Action::Exit => process.has_exited = true,
             }
         }
     }
@@ -323,15 +334,17 @@ impl World {
     /// Lets everything end. The file must then be at rest, so that a change by a local program is noticed.
     fn come_to_rest(&mut self) {
         for _ in 0..STEPS {
-            for at in (0..2).filter(|at| !self.processes[*at].has_exited).collect::<Vec<_>>() {
-                for step in [Self::advance_change, Self::advance_sync, Self::tick, Self::look] {
+            for at in 0..2 {
+                for step in
+                    [Self::advance_change, Self::advance_sync, Self::tick, Self::look, Self::commit_report]
+                {
                     step(self, at);
                     self.act(at);
                 }
             }
         }
         let cached = self.disk.cached.len();
-        for process in self.processes.iter().filter(|process| !process.has_exited) {
+        for process in &self.processes {
             assert!(!process.machine.is_busy(), "a response waits for ever");
             if let Some(open) = process.open.filter(|_| !self.has_faults && !process.is_cache_stale) {
                 assert!(self.comes_back(open, cached), "a handle of a file at rest is lost");

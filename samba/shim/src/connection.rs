@@ -31,15 +31,18 @@
 pub(crate) mod chain_locks;
 pub(crate) mod client;
 pub(crate) mod deferred;
+pub(crate) mod outbox;
 
 use std::ffi::c_int;
 use std::mem;
+use std::os::fd::{FromRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use shim_protocol::frame::{HEADER_LEN, PROTOCOL};
 use shim_protocol::page::now_ns;
 use shim_protocol::{FrameBuffer, Record, RecordKey, Reply, Request, TdbError};
 
+use self::outbox::Report;
 use crate::abi::syslog::Problem;
 use crate::abi::{databases, errno, keeping_errno, version};
 use crate::self_fence;
@@ -87,18 +90,61 @@ pub(crate) fn ask(request: &Request) -> Option<Reply> {
     if deferred::before_request(request) { Some(Reply::Proceed) } else { ask_now(request, Vec::new()) }
 }
 
+/// Like [`ask`], for a report about the file with the key `file`. The process does not wait for the reply,
+/// but calls `on_reply` with it. See [`outbox`].
+pub(crate) fn tell(file: [u8; 24], request: &Request, on_reply: impl FnOnce(Option<Reply>) + 'static) {
+    self_fence::child::adopt();
+    if !deferred::before_request(request) {
+        tell_now(file, request, Vec::new(), on_reply);
+    }
+}
+
 /// Like `ask`, but does not first send the reports that are queued in `deferred`. `expected` holds the
 /// database records that the sidecar will probably need. They are sent along with the request to save a round
 /// trip.
 fn ask_now(request: &Request, expected: Vec<Record>) -> Option<Reply> {
-    if !self_fence::is_passive() {
-        let reply = ask_sidecar(request, expected);
-        // Check again, because the sidecar's reply to the hello may have made the process passive.
-        if !self_fence::is_passive() {
-            return reply;
-        }
+    outbox::finish();
+    Encoded::new(request, expected).reply()
+}
+
+/// Like [`ask_now`], for [`tell`].
+fn tell_now(
+    file: [u8; 24],
+    request: &Request,
+    expected: Vec<Record>,
+    on_reply: impl FnOnce(Option<Reply>) + 'static,
+) {
+    let is_new_open = matches!(request, Request::StoreOpen { .. });
+    let request = Encoded::new(request, expected);
+    outbox::push(Report { file, is_new_open, request, on_reply: Box::new(on_reply) });
+}
+
+/// A request's id and frame, or `None` if there was not enough memory for it.
+struct Encoded(Option<(u32, Vec<u8>)>);
+
+impl Encoded {
+    fn new(request: &Request, expected: Vec<Record>) -> Self {
+        Self(CONNECTION.with(|connection| connection.encode(request, expected)))
     }
-    Some(Reply::Proceed)
+
+    /// Sends the request. Returns a descriptor that becomes readable with the reply, or `None` if the request
+    /// cannot be sent now.
+    fn start(&self) -> Option<OwnedFd> {
+        let (request_id, frame) = self.0.as_ref().filter(|_| self_fence::is_bound())?;
+        CONNECTION.with(|connection| connection.start(*request_id, frame))
+    }
+
+    /// Sends the request unless [`Self::start`] has, and waits for the reply.
+    fn reply(&self) -> Option<Reply> {
+        if !self_fence::is_passive() {
+            let reply = ask_sidecar(self);
+            // Check again, because the sidecar's reply to the hello may have made the process passive.
+            if !self_fence::is_passive() {
+                return reply;
+            }
+        }
+        Some(Reply::Proceed)
+    }
 }
 
 /// Encodes `records`, followed by the request. Returns `None` if there is not enough memory.
@@ -112,7 +158,7 @@ fn frame_of(request: &Request, records: Vec<Record>, request_id: u32) -> Option<
     Some(frame)
 }
 
-fn ask_sidecar(request: &Request, expected: Vec<Record>) -> Option<Reply> {
+fn ask_sidecar(request: &Encoded) -> Option<Reply> {
     // Give up if the shim could not be initialised. That happens if the run directory is unusable, in which
     // case the sidecar cannot be reached.
     instance::current()?;
@@ -121,21 +167,22 @@ fn ask_sidecar(request: &Request, expected: Vec<Record>) -> Option<Reply> {
         return Some(Reply::Refuse { tdb_error: TdbError::Io });
     }
     self_fence::check();
-    let answer = reply_to(request, expected);
+    let answer = reply_to(request);
     // Check again: the reply is not valid if the lease has expired during the wait.
     self_fence::check();
     answer
 }
 
-fn reply_to(request: &Request, expected: Vec<Record>) -> Option<Reply> {
-    let encoded = CONNECTION.with(|connection| connection.encode(request, expected));
-    let Some((request_id, frame)) = encoded else { return Some(Reply::Refuse { tdb_error: TdbError::Oom }) };
+fn reply_to(request: &Encoded) -> Option<Reply> {
+    let Some((request_id, frame)) = &request.0 else {
+        return Some(Reply::Refuse { tdb_error: TdbError::Oom });
+    };
     let wait = Wait::begin();
     loop {
         let connections = CONNECTED.times();
         // Lock `CONNECTION` for only one attempt at a time, so that the self-fence thread can reconnect to
         // the sidecar between attempts.
-        let conversed = CONNECTION.with(|connection| connection.converse(request_id, &frame, &wait));
+        let conversed = CONNECTION.with(|connection| connection.converse(*request_id, frame, &wait));
         let waits_on = match conversed {
             Ok(answer) => return Some(answer),
             Err(Failure::Lost) if TIMED_OUT.load(Ordering::Relaxed) && !self_fence::is_bound() => false,
@@ -187,6 +234,7 @@ pub(crate) fn keep_connected() {
 pub(crate) extern "C" fn disinherit() {
     // SAFETY: called directly after the fork, by the only thread.
     keeping_errno(|| unsafe { CONNECTION.take_over() }.disconnect());
+    keeping_errno(outbox::disinherit);
 }
 
 /// Initialises the connection state of this process.
@@ -227,6 +275,7 @@ static CONNECTION: Exclusive<Connection> = Exclusive::new(Connection {
     hello: Vec::new(),
     report_frame: Vec::new(),
     request_id: HELLO_ID,
+    started: None,
     received: FrameBuffer::new(),
     refused: None,
 });
@@ -247,6 +296,8 @@ struct Connection {
     /// The id of the last request.
     request_id: u32,
     received: FrameBuffer,
+    /// The id of the request that [`Self::start`] has sent on this socket.
+    started: Option<u32>,
     /// The error of the last refused hello, and its time.
     refused: Option<RefusedHello>,
 }
@@ -280,6 +331,22 @@ impl Connection {
         Some((self.request_id, frame_of(request, expected, self.request_id)?))
     }
 
+    /// See [`Encoded::start`]. The descriptor is a duplicate, because the self-fence thread closes a broken
+    /// socket at any time.
+    fn start(&mut self, request_id: u32, frame: &[u8]) -> Option<OwnedFd> {
+        if !self.welcomed || !self.is_own() {
+            return None;
+        }
+        // SAFETY: the call takes no pointers, and nothing else owns the descriptor that it returns.
+        let socket = unsafe {
+            let fd = libc::fcntl(self.fd, libc::F_DUPFD_CLOEXEC, DESCRIPTOR_MIN);
+            (fd >= 0).then(|| OwnedFd::from_raw_fd(fd))?
+        };
+        self.send(frame, &Wait::begin()).inspect_err(|_| self.disconnect()).ok()?;
+        self.started = Some(request_id);
+        Some(socket)
+    }
+
     /// Sends a request and waits for the reply. Disconnects if the connection or the hello fails.
     fn converse(&mut self, request_id: u32, frame: &[u8], wait: &Wait) -> Result<Reply, Failure> {
         if let Some(tdb_error) = self.refusal()
@@ -305,11 +372,13 @@ impl Connection {
             self.end_hello(&reply)?;
         }
         wait.check()?;
-        self.send(frame, wait)?;
+        if self.started.take() != Some(request_id) {
+            self.send(frame, wait)?;
+        }
         loop {
             match self.receive(request_id, wait)? {
                 Reply::Need { keys } => {
-                    if let Some(tdb_error) = self.send_records(keys, wait)? {
+                    if let Some(tdb_error) = self.send_records(request_id, keys, wait)? {
                         return Ok(Reply::Refuse { tdb_error });
                     }
                 }
@@ -345,16 +414,21 @@ impl Connection {
 
     /// Sends the records that the sidecar needs. If they cannot be sent, cancels the request and returns the
     /// error.
-    fn send_records(&self, keys: Vec<RecordKey>, wait: &Wait) -> Result<Option<TdbError>, Failure> {
+    fn send_records(
+        &self,
+        request_id: u32,
+        keys: Vec<RecordKey>,
+        wait: &Wait,
+    ) -> Result<Option<TdbError>, Failure> {
         let mut frame = Vec::new();
         let records = records_of(keys).and_then(|records| {
-            let encoded = Request::Records { records }.encode(self.request_id, &mut frame);
+            let encoded = Request::Records { records }.encode(request_id, &mut frame);
             encoded.map_err(|_| TdbError::Oom)
         });
         if let Err(tdb_error) = records {
             // Tell the sidecar to abandon the request. If there is no memory even for this message, we send
             // nothing, and the sidecar abandons the request when our next request arrives.
-            let _ = Request::Abandon { tdb_error }.encode(self.request_id, &mut frame);
+            let _ = Request::Abandon { tdb_error }.encode(request_id, &mut frame);
         }
         self.send(&frame, wait)?;
         Ok(records.err())
@@ -416,6 +490,7 @@ impl Connection {
         }
         self.fd = -1;
         self.welcomed = false;
+        self.started = None;
         self.received.clear();
     }
 

@@ -4,6 +4,7 @@ use std::{cell::RefCell, pin::pin, process::Command};
 
 use futures::future::{join_all, try_join_all};
 use harness::smb_client::Visit;
+use node::cluster::config::Profile;
 
 use crate::data_safety::scene::{Mode, NEW, OLD, Scene, assert_none};
 use crate::prelude::*;
@@ -12,11 +13,11 @@ use crate::prelude::*;
 const SILENCE: Duration = Duration::from_millis(700);
 
 /// The duration of a sync on a slow disk.
-const SLOW: Duration = Duration::from_millis(20);
+pub(crate) const SLOW: Duration = Duration::from_millis(20);
 
 /// Builds a library with which a sync of the file `NAME` blocks while `NAME.hold` exists, and fails with
 /// ENOSPC if `NAME.full` exists. Every sync begins only after `delay`.
-fn controlled_syncs(delay: Duration) -> Preload {
+pub(crate) fn controlled_syncs(delay: Duration) -> Preload {
     let source = r#"
         #include <errno.h>
         #include <stdio.h>
@@ -36,7 +37,7 @@ fn controlled_syncs(delay: Duration) -> Preload {
 }
 
 async fn assert_silent<T>(what: &str, response: impl Future<Output = T>) {
-    assert!(timeout(SILENCE, response).await.is_err(), "{what} is answered before the sync");
+    assert!(timeout(SILENCE, response).await.is_err(), "{what} is answered too early");
 }
 
 #[test(EverySamba, Ci)]
@@ -86,6 +87,52 @@ async fn smbd_goes_on_during_a_sync_and_no_response_overtakes_it() {
     let (renamed, _, reads, _) = tokio::join!(rename, create, reads, last);
     renamed.unwrap();
     assert!(reads.into_iter().flat_map(Result::unwrap).eq(large), "the data differ");
+}
+
+#[test(Samba, Long)]
+async fn a_listing_waits_for_the_sync_of_a_name_that_another_process_has_made() {
+    let syncs = controlled_syncs(SLOW);
+    let scene = Scene::start_with(Mode::Strict, pair().with_preload(&syncs)).await;
+    make_dir(&scene.path("folder"));
+    let (client, other) = (scene.client().await, scene.client().await);
+    fs::write(scene.path("folder.hold"), "").unwrap();
+    let mut create = pin!(client.tree.create(CreateRequest::new(r"folder\new")));
+    assert_silent("the CREATE", &mut create).await;
+
+    let request = CreateRequest { options: CreateOptions::DIRECTORY_FILE, ..CreateRequest::new("folder") };
+    let mut listing = pin!(other.tree.visit(&request, &Visit::List));
+    assert_silent("the listing", &mut listing).await;
+
+    fs::remove_file(scene.path("folder.hold")).unwrap();
+    create.await.unwrap();
+    assert!(String::from_utf8(listing.await.unwrap()).unwrap().contains("new"));
+}
+
+/// The other nodes pause, so that nothing can be committed.
+#[test(EverySamba, Long)]
+async fn smbd_goes_on_during_the_commit_of_a_report_and_no_response_overtakes_it() {
+    let scene = Scene::start_with(Mode::Relaxed, pair().with_profile(Profile::Vm)).await;
+    make_file(&scene.path("source"), OLD);
+    let client = scene.client().await;
+    let source = client.tree.create(CreateRequest::new("source")).await.unwrap();
+    let (flushed, locked) = (client.open("flushed").await, client.open("locked").await);
+    locked.flush().await.unwrap();
+    flushed.write(0, NEW).await.unwrap();
+    [1, 2].into_iter().for_each(|node| scene.cluster.pause_sidecar(node));
+
+    let mut flush = pin!(flushed.flush());
+    assert_silent("the FLUSH", &mut flush).await;
+    assert_eq!(timeout(SILENCE, source.read(0, 100)).await.expect("smbd waits").unwrap(), OLD);
+
+    let range = [LockElement::exclusive(0, 1)];
+    let mut lock = pin!(locked.lock(&range));
+    assert_silent("the LOCK", &mut lock).await;
+    let mut write = pin!(source.write(0, NEW));
+    assert_silent("a later WRITE", &mut write).await;
+    assert_eq!(fs::read(scene.path("source")).unwrap(), NEW, "smbd waits");
+
+    [1, 2].into_iter().for_each(|node| scene.cluster.resume_sidecar(node));
+    tokio::try_join!(flush, lock, write).unwrap();
 }
 
 /// What a thread has been told about the file that it is copying.

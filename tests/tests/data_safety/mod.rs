@@ -7,7 +7,7 @@
 mod deferred_opens;
 mod deletions;
 mod devices;
-mod held_responses;
+pub(crate) mod held_responses;
 mod power_cut;
 mod refused_reclaims;
 mod relaxed;

@@ -116,7 +116,7 @@ async fn a_deletion_that_becomes_due_spares_a_writer_that_is_admitted_already() 
 /// To sync a directory, Holdfast's VFS module has to open it. Plain Samba does not need that file descriptor,
 /// so the client's request must still succeed if the module cannot get one.
 #[test(EverySamba, Long)]
-async fn a_sync_that_cannot_be_started_costs_the_protection_and_fails_no_request() {
+async fn without_a_descriptor_for_a_sync_the_whole_file_system_is_synced() {
     const NO_DESCRIPTORS: &str = r#"
         #include <errno.h>
         #include <linux/fcntl.h>
@@ -127,6 +127,10 @@ async fn a_sync_that_cannot_be_started_costs_the_protection_and_fails_no_request
                 return syscall(SYS_openat, directory, name, flags, mode);
             errno = EMFILE;
             return -1;
+        }
+        int syncfs(int fd) {
+            syscall(SYS_mkdirat, AT_FDCWD, "synced", 0777);
+            return syscall(SYS_syncfs, fd);
         }"#;
     let library = Preload::compile(NO_DESCRIPTORS).unwrap();
     for mode in [Mode::Plain, Mode::Strict] {
@@ -136,12 +140,12 @@ async fn a_sync_that_cannot_be_started_costs_the_protection_and_fails_no_request
         let open = client.open("file").await;
 
         open.rename("renamed", false).await.unwrap();
+        assert_eq!(scene.path("synced").exists(), mode == Mode::Strict);
         open.write(0, NEW).await.unwrap();
         open.flush().await.unwrap();
         client.tree.create(CreateRequest::durable_v2_with_lease("new")).await.unwrap().close().await.unwrap();
 
         scene.fail([&client]).await;
-        let reclaimed = scene.again(&client).await.reclaim_as(&open, "renamed").await;
-        assert_eq!(reclaimed.err(), (mode == Mode::Strict).then_some(NtStatus::OBJECT_NAME_NOT_FOUND));
+        scene.again(&client).await.reclaim_as(&open, "renamed").await.unwrap();
     }
 }

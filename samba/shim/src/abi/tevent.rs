@@ -95,16 +95,15 @@ impl Events {
         unsafe { global_event_context() }
     }
 
-    /// Calls `action` whenever `descriptor` is readable. The caller must keep `descriptor` open. Returns
-    /// false if there is not enough memory.
-    pub(crate) fn when_readable(self, descriptor: c_int, action: fn()) -> bool {
+    /// Calls `action` whenever `descriptor` is readable. The caller must keep `descriptor` open until it
+    /// drops the result. Returns `None` if there is not enough memory.
+    pub(crate) fn when_readable(self, descriptor: c_int, action: fn()) -> Option<Watch> {
         /// TEVENT_FD_READ.
         const READ: u16 = 1;
-        self.watch(descriptor, READ, action).map(std::mem::forget).is_some()
+        self.watch(descriptor, READ, action)
     }
 
-    /// Calls `action` whenever `descriptor` is writable. The caller must keep `descriptor` open until it
-    /// drops the result. Returns `None` if there is not enough memory.
+    /// Like [`Self::when_readable`], for a descriptor that is writable.
     pub(crate) fn when_writable(self, descriptor: c_int, action: fn()) -> Option<Watch> {
         /// TEVENT_FD_WRITE.
         const WRITE: u16 = 2;

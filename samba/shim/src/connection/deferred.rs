@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 
 use shim_protocol::{Database, FileState, HandleState, Record, Reply, Request};
 
-use super::chain_locks;
+use super::{chain_locks, outbox};
 use crate::abi::databases;
 use crate::abi::tevent::Events;
 use crate::self_fence;
@@ -139,7 +139,13 @@ pub(crate) fn grant(
         return Some(Reply::Proceed);
     }
     send_if(|report| report.is_clean() || new.records.iter().any(|record| record.key == report.file));
-    send(new)
+    let reply = super::ask_now(&new.request, new.records);
+    note_grant(reply.as_ref());
+    reply
+}
+
+fn note_grant(reply: Option<&Reply>) {
+    IS_ACCEPTING.set(reply == Some(&Reply::Proceed));
 }
 
 /// Adds a changed record to the deferred report of `open`. Returns false if the caller has to send the change
@@ -169,6 +175,7 @@ pub(crate) fn postpone(open: u32, file: [u8; 24], changed: Record, is_set_info: 
     });
     if !may_wait {
         send_for(&file);
+        outbox::finish();
     }
     is_added
 }
@@ -209,6 +216,10 @@ pub(crate) fn before_change(database: Database, key: &[u8], is_closing: impl Fn(
         all.retain(|report| !((key == report.file || is_affected(report)) && is_closing(&report.file)))
     });
     send_if(is_affected);
+    // The shared page says whether a change concerns the cluster, and does not show a new open any earlier.
+    if outbox::has_new_open(|_| true) {
+        outbox::finish();
+    }
 }
 
 /// Sends the deferred reports that must precede `request`. Returns true if the request was merged into the
@@ -259,6 +270,7 @@ fn merge(request: &Request, deferred: &mut Deferred) -> bool {
 /// Whether the file with this key has an open that the cluster does not know yet.
 pub(crate) fn has_file(key: &[u8]) -> bool {
     queue(|all| all.iter().any(|report| report.is_new() && report.file == key))
+        || outbox::has_new_open(|file| file == key)
 }
 
 /// Whether the share-mode record that Samba is about to store (`value`) equals the copy in the file's
@@ -277,7 +289,7 @@ pub(crate) fn is_unchanged(file: &[u8], value: impl FnOnce() -> Option<Vec<u8>>)
     queue(compare) == Some(true)
 }
 
-/// Sends the reports about the file with this key, and waits for their commits.
+/// Puts the reports about the file with this key into the [`outbox`].
 pub(crate) fn send_for(key: &[u8]) {
     send_if(|report| report.file == key);
 }
@@ -291,7 +303,7 @@ pub(crate) fn send_due() {
     });
 }
 
-/// Sends the reports for which `is_due` is true, oldest first, and waits for each reply.
+/// Puts the reports for which `is_due` is true into the [`outbox`], oldest first.
 fn send_if(is_due: impl Fn(&Deferred) -> bool) {
     while let Some(mut due) = queue(|all| all.extract_if(.., |report| is_due(report)).next()) {
         // Refresh the report's copy of the share modes, because another process may have set the write time
@@ -302,37 +314,33 @@ fn send_if(is_due: impl Fn(&Deferred) -> bool) {
             .iter_mut()
             .filter(|record| record.database == Database::Locking && !chain_locks::any())
         {
+            // The copy would become outdated behind other reports.
+            outbox::finish();
             own.value = databases::stored(own.database, &own.key).ok().flatten().or(own.value.take());
         }
-        // The reply is ignored, because Samba has already stored the change. If the cluster refuses the open,
-        // the sidecar reports it as unprotected.
         send(due);
     }
 }
 
-fn send(mut deferred: Deferred) -> Option<Reply> {
-    let is_new = deferred.is_new();
-    let mut reply = None;
-    if let Request::CatchUp { handle, .. } = &mut deferred.request
-        && !deferred.records.is_empty()
-    {
-        *handle = deferred.handle.take();
+/// Samba has already stored the changes, so a refusal cannot undo them. If the cluster refuses an open, the
+/// sidecar reports it as unprotected.
+fn send(deferred: Deferred) {
+    let Deferred { open, file, mut request, records, mut handle, sequences, .. } = deferred;
+    match &mut request {
+        Request::CatchUp { .. } if records.is_empty() => {}
+        Request::CatchUp { handle: with_records, .. } => {
+            *with_records = handle.take();
+            super::tell_now(file, &request, records, drop);
+        }
+        _ => super::tell_now(file, &request, records, |reply| note_grant(reply.as_ref())),
     }
-    if is_new || !deferred.records.is_empty() {
-        reply = super::ask_now(&deferred.request, deferred.records);
+    if let Some(state) = handle {
+        super::tell_now(file, &Request::Handle { open, state }, Vec::new(), drop);
     }
-    if let Some(state) = deferred.handle {
-        super::ask_now(&Request::Handle { open: deferred.open, state }, Vec::new());
+    if let Some(sequences) = sequences {
+        let locked = Request::Locked { open, released: Vec::new(), taken: Vec::new(), sequences };
+        super::tell_now(file, &locked, Vec::new(), drop);
     }
-    if let Some(sequences) = deferred.sequences {
-        let locked =
-            Request::Locked { open: deferred.open, released: Vec::new(), taken: Vec::new(), sequences };
-        super::ask_now(&locked, Vec::new());
-    }
-    if is_new {
-        IS_ACCEPTING.set(reply == Some(Reply::Proceed));
-    }
-    reply
 }
 
 /// Starts the timer that sends the oldest deferred report of a clean open, unless the timer is already

@@ -113,14 +113,19 @@ fn change_handle<R>(fsp: Fsp, change: Change, operation: impl FnOnce() -> R) -> 
 }
 
 /// Runs an operation that changes a directory entry of the file `name`. `name` must have a valid stat.
-fn change_entry(directory: Fsp, name: Name, operation: impl FnOnce() -> c_int) -> c_int {
+/// `to` is the directory that gets an entry, or `None` for an unlink.
+fn change_entry(directory: Fsp, name: Name, to: Option<Fsp>, operation: impl FnOnce() -> c_int) -> c_int {
     let conn = directory.conn();
     let stat = name.stat();
     if !tree_connect::serves_files(conn) || self_fence::is_passive() || stat.nlink == 0 {
         return operation();
     }
     let file = conn.file_id(&stat);
-    let changing = Changing::begin(conn, file, Change::Metadata);
+    let changing = match to.is_none() && name.stream().is_none() {
+        true => Changing::begin_unlink(conn, file),
+        false => Changing::begin(conn, file, Change::Metadata),
+    };
+    to.into_iter().chain([directory]).for_each(|directory| _ = sync::note_directory(directory));
     let result = operation();
     keeping_errno(|| {
         driver::directory_changes(file, directory);
@@ -188,7 +193,7 @@ unsafe extern "C" fn renameat(
     let file = (from.stat().nlink != 0).then(|| from_in.conn().file_id(&from.stat()));
     files::RENAMED.set(file.filter(|file| files::is_exclusive(*file)));
     // SAFETY: the caller's arguments are passed through.
-    change_entry(from_in, from, || unsafe {
+    change_entry(from_in, from, Some(to_in), || unsafe {
         vfs::smb_vfs_call_renameat(handle.next(), from_in, from, to_in, to, how)
     })
 }
@@ -212,14 +217,14 @@ unsafe extern "C" fn linkat(
         return -1;
     }
     // SAFETY: the caller's arguments are passed through.
-    change_entry(to_in, from, || unsafe {
+    change_entry(to_in, from, Some(to_in), || unsafe {
         vfs::smb_vfs_call_linkat(handle.next(), from_in, from, to_in, to, flags)
     })
 }
 
 unsafe extern "C" fn unlinkat(handle: Handle, directory: Fsp, name: Name, flags: Word) -> c_int {
     // SAFETY: the caller's arguments are passed through.
-    change_entry(directory, name, || unsafe {
+    change_entry(directory, name, None, || unsafe {
         vfs::smb_vfs_call_unlinkat(handle.next(), directory, name, flags)
     })
 }
@@ -323,12 +328,13 @@ fn flush(request: Request, fsp: Fsp, file: FileId) -> Option<Request> {
     // Write caching guarantees that no other node has written to the file.
     let is_synced = fsp.base().is_none() && driver::is_synced(file) && fsp.has_write_caching();
     let response = Response::through(fsp);
-    let wait = if is_synced { Wait::Nothing } else { Wait::NewSync };
-    driver::feed(file, |machine| machine.responds(Rc::clone(&response), wait, true));
+    response.awaits_reports.set(true);
     // A flushed handle must survive the death of this node. A dirty one is replicated when it becomes clean.
     if !files::is_announced_dirty(file) {
         deferred::send_for(&file.key());
     }
+    let wait = if is_synced { Wait::Nothing } else { Wait::NewSync };
+    driver::feed(file, |machine| machine.responds(Rc::clone(&response), wait, true));
     response.hold(hold);
     Some(request)
 }

@@ -20,7 +20,7 @@ use super::unsynced::{self, Part};
 use super::wanted::{OPEN, Wanted};
 use super::{
     closed_files, deletion, driver, evictions, files, files_at_rest, groups, locks, reclaim, replay,
-    stale_leases, stamp, sticky_time, tree_connect,
+    stale_leases, stamp, sticky_time, sync, tree_connect,
 };
 use crate::abi::Opaque;
 use crate::abi::cookie::DurableFlag;
@@ -256,6 +256,10 @@ pub(super) unsafe extern "C" fn create_file(
 fn before_open(handle: Handle, wanted: &Wanted, is_requested: bool) -> Result<bool, Status> {
     let Wanted { conn, name, access, .. } = *wanted;
     tree_connect::enter_for(conn, &[name.path()], access & MAY_DELETE != 0)?;
+    let is_strict = tree_connect::protection(conn).is_some_and(|share| !share.is_relaxed);
+    if is_strict && wanted.may_create() && wanted.file().is_none() {
+        sync::note_directory_of(conn, name.path());
+    }
     // A replay comes first, because the open of its first attempt must not count as a conflict.
     let is_made_earlier = is_requested && replay::before_open(handle, wanted);
     if is_requested && wanted.file().is_some() && deletion::end_conflicting_opens(wanted)? {

@@ -10,7 +10,8 @@ use durability::{Action, Announcement, Audience, Change, Machine, Marks, Mode, S
 use shim_protocol::{BACKGROUND_SYNC_THREAD, FileState, Reply, Request};
 
 use super::files::{self, File, Open, Unreported};
-use super::pending::{self, Response};
+use super::output::{self, Barrier};
+use super::pending::{self, Hold, Response};
 use super::sync::Plan;
 use super::task::{Task, Waker};
 use super::tree_connect::{self, Protected};
@@ -19,7 +20,7 @@ use super::{dead_mount, evictions, stamp};
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp};
 use crate::abi::syslog::Problem;
 use crate::abi::tevent::Events;
-use crate::connection::{self, deferred};
+use crate::connection::{self, deferred, outbox};
 use crate::self_fence;
 
 /// The interval of [`Machine::tick`].
@@ -73,8 +74,12 @@ pub(super) fn feed(file: FileId, event: impl FnOnce(&mut Machine<Rc<Response>>))
             Action::Sync => start_sync(file),
             Action::Announce(announcement) => announce(file, announcement),
             Action::Report { is_changing } => report(file, is_changing),
-            Action::Release(response, result) => response.note(result),
-            Action::Exit => self_fence::end_process(),
+            Action::Release(response, result) => {
+                response.note(result);
+                if response.awaits_reports.get() {
+                    outbox::keep_for(&file.key(), response);
+                }
+            }
         }
     }
     if files::with(file, |known| known.machine.needs_ticks()) == Some(true) {
@@ -83,7 +88,7 @@ pub(super) fn feed(file: FileId, event: impl FnOnce(&mut Machine<Rc<Response>>))
     files::forget_if_unused(file);
 }
 
-fn is_strict(file: FileId) -> bool {
+pub(super) fn is_strict(file: FileId) -> bool {
     files::with(file, |known| known.is_strict()) == Some(true)
 }
 
@@ -148,8 +153,8 @@ fn prepare_open(fsp: Fsp, share: Protected) -> FileId {
         if never_rests {
             machine.never_rests();
         }
-        if has_times && machine.is_synced() {
-            machine.finds(Change::Incidental);
+        if has_times {
+            machine.may_be_unsynced();
         }
     });
     notice_changes(file);
@@ -200,6 +205,23 @@ pub(super) fn reveal(file: FileId, response: &Rc<Response>) {
     }
 }
 
+/// Holds all further output until `response` is released. See [`Hold::Output`].
+pub(super) fn hold_output(response: Rc<Response>, acknowledges: bool) {
+    fn wait() {
+        wait_for(|_| true);
+        outbox::finish();
+    }
+    if response.waits() {
+        if let Some(_barrier) = Barrier::raise(wait) {
+            return response.hold(Hold::Output { _barrier, acknowledges });
+        }
+        wait();
+    }
+    if response.waits() || (acknowledges && response.error().is_some()) {
+        output::discard();
+    }
+}
+
 /// Makes the response to the current request wait for the changes of a `strict` file.
 fn acknowledge(file: FileId) {
     if is_strict(file) {
@@ -217,9 +239,21 @@ pub(super) struct Changing {
 impl Changing {
     /// Returns when the change may begin.
     pub(super) fn begin(conn: Conn, file: FileId, change: Change) -> Self {
+        Self::begin_for(audience(file, change), conn, file, change)
+    }
+
+    /// Like [`Self::begin`], for the removal of a name. The CLOSE of a file's only open needs no announcement
+    /// for that: after a failover, the file is either gone or as it was.
+    pub(super) fn begin_unlink(conn: Conn, file: FileId) -> Self {
+        let is_closing = files::closing_only_open(&file.key()).is_some();
+        let audience = if is_closing { Audience::Nobody } else { audience(file, Change::Metadata) };
+        Self::begin_for(audience, conn, file, Change::Metadata)
+    }
+
+    fn begin_for(audience: Audience, conn: Conn, file: FileId, change: Change) -> Self {
         let changing = Self { file, change };
         changing.note_unsynced();
-        let (mode, audience) = (mode_of(tree_connect::protection(conn)), audience(file, change));
+        let mode = mode_of(tree_connect::protection(conn));
         files::all(|files| files.entry(file).or_default().machine.requires(mode));
         feed(file, |machine| machine.change_begins(change, audience));
         changing
@@ -311,7 +345,8 @@ fn report(file: FileId, is_changing: bool) {
         known.open_ids()
     });
     let opens = opens.unwrap_or_default();
-    connection::ask(&Request::Synced { file: file.key(), opens, is_changing, unchanged_until_ns, synced });
+    let request = Request::Synced { file: file.key(), opens, is_changing, unchanged_until_ns, synced };
+    connection::tell(file.key(), &request, drop);
 }
 
 /// Chooses what to sync for a file. If possible, the plan uses the handle `through`.
@@ -403,10 +438,9 @@ pub(super) fn end_other_sync(file: FileId, result: SyncResult) {
 fn note_result(file: FileId, result: SyncResult) {
     if let SyncResult::Failed(error) = result {
         dead_mount::hold_back(error);
-    }
-    if result > SyncResult::Cancelled {
         Problem::SyncFailed.log_once();
         deferred::send_for(&file.key());
+        outbox::finish();
     }
 }
 
@@ -467,8 +501,8 @@ pub(super) fn settle(fsp: Fsp) {
     let may_be_unsynced = is_touched || is_listed(file);
     feed(file, |machine| {
         if is_touched || machine.needs_ticks() {
-            if may_be_unsynced && machine.is_synced() {
-                machine.finds(Change::Incidental);
+            if may_be_unsynced {
+                machine.may_be_unsynced();
             }
             machine.settles();
         }
@@ -516,8 +550,8 @@ fn tick() {
         // The report will include the changes of other processes, so they have to be synced too.
         let is_listed = is_listed(file);
         feed(file, |machine| {
-            if is_listed && machine.is_synced() {
-                machine.finds(Change::Incidental);
+            if is_listed {
+                machine.may_be_unsynced();
             }
             machine.tick();
         });

@@ -164,17 +164,22 @@ pub(super) fn forget_if_unused(file: FileId) {
     }
 }
 
-/// Whether a client is closing the file's only durable open in the cluster, without deleting the file. `key`
-/// is the file's key in `locking.tdb`.
-pub(crate) fn closes_only_open(key: &[u8]) -> bool {
-    let is_closed = |file: &mut File| match &file.opens[..] {
-        [Open { fsp, is_disconnecting: false, .. }] => {
-            fsp.has(Flag::Closing) && !fsp.has(Flag::InitialDeleteOnClose) && !fsp.has(Flag::DeleteOnClose)
-        }
-        _ => false,
+/// Returns the file's only durable open in the cluster, if a client is closing it. `key` is the file's key in
+/// `locking.tdb`.
+pub(super) fn closing_only_open(key: &[u8]) -> Option<Fsp<'static>> {
+    let closing = |file: &mut File| match file.opens[..] {
+        [Open { fsp, is_disconnecting: false, .. }] if fsp.has(Flag::Closing) => Some(fsp),
+        _ => None,
     };
-    key.try_into().ok().and_then(|key| with(FileId::of_key(key), is_closed)) == Some(true)
-        && self_fence::page().is_some_and(|page| !page.may_share_file(key))
+    with(FileId::of_key(key.try_into().ok()?), closing)?
+        .filter(|_| self_fence::page().is_some_and(|page| !page.may_share_file(key)))
+}
+
+/// Whether there is a [`closing_only_open`] whose last changes do not concern the cluster. They do if it
+/// deletes the file and is clean, because it must not come back without its file.
+pub(crate) fn closes_only_open(key: &[u8]) -> bool {
+    let deletes = |fsp: Fsp| fsp.has(Flag::InitialDeleteOnClose) || fsp.has(Flag::DeleteOnClose);
+    closing_only_open(key).is_some_and(|fsp| !deletes(fsp) || is_announced_dirty(fsp.file_id()))
 }
 
 /// Whether changes to the file cannot affect any other client. That is the case if the file has a single
@@ -250,6 +255,10 @@ impl File {
     /// Whether changes are synced before they are acknowledged.
     pub(super) fn is_strict(&self) -> bool {
         self.machine.mode() != Mode::Relaxed
+    }
+
+    pub(super) fn is_directory(&self) -> bool {
+        self.handles.first().is_some_and(|it| it.fsp.name().stat().mode & libc::S_IFMT == libc::S_IFDIR)
     }
 
     pub(super) fn open_ids(&self) -> Vec<u32> {

@@ -9,14 +9,17 @@
 //! request, which it does before it builds the response.
 
 use std::mem;
+use std::rc::Rc;
 
 use shim_protocol::{Database, Reply, Request, TdbError};
 
+use super::driver;
 use super::files::{self, Unreported};
+use super::pending::Response;
 use crate::abi::Opaque;
 use crate::abi::smbd::{FileId, Flag, Fsp};
 use crate::abi::tevent;
-use crate::connection::{self, deferred};
+use crate::connection::{self, deferred, outbox};
 use crate::self_fence;
 
 /// The first members of `struct smbd_smb2_lock_state`.
@@ -30,11 +33,17 @@ struct LockState {
 /// `version` is the prefix of its record. Returns false unless the lock belongs to a protected handle of
 /// this process that is neither closing nor disconnecting.
 pub(crate) fn hold_back_locks(key: &[u8], version: &[u8], lock: &[u8], is_taken: bool) -> bool {
-    let (Ok(key), Some(id)) = (key.try_into(), lock.first_chunk().copied().map(u32::from_ne_bytes)) else {
+    let (Ok(key), Some(id)) =
+        (<&[u8; 24]>::try_from(key), lock.first_chunk().copied().map(u32::from_ne_bytes))
+    else {
         return false;
     };
     if !is_tracked(id) {
         return false;
+    }
+    // Another process can take the range as soon as it is released, and its report must not come first.
+    if !is_taken && !deferred::is_alone(id, key) {
+        outbox::finish();
     }
     let hold_back = |file: &mut files::File| {
         let open = file.opens.iter_mut().find(|open| open.id == id)?;
@@ -46,7 +55,7 @@ pub(crate) fn hold_back_locks(key: &[u8], version: &[u8], lock: &[u8], is_taken:
             record.extend_from_slice(lock);
         })
     };
-    files::with(FileId::of_key(key), hold_back).flatten().is_some()
+    files::with(FileId::of_key(*key), hold_back).flatten().is_some()
 }
 
 fn is_tracked(open: u32) -> bool {
@@ -73,7 +82,8 @@ pub(super) unsafe fn report_before_response(request: tevent::Request) {
     }
 }
 
-/// Reports the locks and sequences of a handle that the cluster does not know yet. Does nothing unless `fsp`
+/// Reports the locks and sequences of a handle that the cluster does not know yet, and holds the output until
+/// they are committed. Does nothing unless `fsp`
 /// is a durable handle of `file`, so `fsp` may have been freed.
 pub(super) fn report(fsp: Fsp, file: FileId) {
     let unreported = files::with(file, |known| {
@@ -97,11 +107,13 @@ pub(super) fn report(fsp: Fsp, file: FileId) {
     {
         return;
     }
-    let reply = connection::ask(&Request::Locked { open, released, taken, sequences });
-    if reply == Some(Reply::Refuse { tdb_error: TdbError::Oom }) {
-        connection::ask(&Request::Unreported {
-            database: Database::OpenGlobal,
-            key: open.to_be_bytes().into(),
-        });
-    }
+    connection::tell(key, &Request::Locked { open, released, taken, sequences }, move |reply| {
+        if reply == Some(Reply::Refuse { tdb_error: TdbError::Oom }) {
+            let key = open.to_be_bytes().into();
+            connection::ask(&Request::Unreported { database: Database::OpenGlobal, key });
+        }
+    });
+    let response = Rc::<Response>::default();
+    outbox::keep_for(&key, Rc::clone(&response));
+    driver::hold_output(response, true);
 }

@@ -1,7 +1,7 @@
-//! A response that waits for the syncs of one or more files.
+//! A response that waits for the syncs of one or more files, and for the commits of reports about them.
 //!
-//! The state machine of each file has a reference to the [`Response`]. When the last reference is dropped,
-//! the response goes out. It is held in one of two ways:
+//! The state machine of each file, and then its last report, has a reference to the [`Response`]. When the
+//! last reference is dropped, the response goes out. It is held in one of two ways:
 //!
 //! | [`Hold`] | for | after a failed sync |
 //! |---|---|---|
@@ -26,6 +26,8 @@ pub(super) struct Response {
     /// The tree connect in which the request has closed a handle.
     closes_in: Cell<Option<Conn<'static>>>,
     error: Cell<Option<Errno>>,
+    /// Whether the response also waits for the commits of the reports about its files.
+    pub(super) awaits_reports: Cell<bool>,
     hold: RefCell<Option<Hold>>,
 }
 
@@ -67,9 +69,10 @@ impl Hold {
 impl Response {
     /// The response to a request that stays incomplete, and so keeps the tree connect of `handle` alive.
     pub(super) fn through(handle: Fsp) -> Rc<Self> {
+        let mut response = Self::default();
         // SAFETY: `handle` is only compared with the handles that exist.
-        let handle = Some(unsafe { handle.kept() });
-        Rc::new(Self { handle, closes_in: Cell::new(None), error: Cell::new(None), hold: RefCell::new(None) })
+        response.handle = Some(unsafe { handle.kept() });
+        Rc::new(response)
     }
 
     /// The handle from [`Self::through`], unless Samba has cancelled the request.

@@ -13,15 +13,14 @@ use std::rc::Rc;
 use durability::{Errno, Wait};
 use shim_protocol::{HandleState, Request};
 
-use super::driver::{self, Effects};
-use super::output::{self, Barrier};
+use super::driver::{self, Effects, hold_output};
 use super::pending::{Hold, Response};
 use super::{create_file, files, locks, reclaim, sticky_time, tree_connect, without_module};
 use crate::abi::smbd::{self, Fsp, Stat};
 use crate::abi::status::{SUCCESS, Status};
 use crate::abi::vfs::{self, Handle};
 use crate::abi::{tevent, version};
-use crate::connection::{self, deferred};
+use crate::connection::{self, deferred, outbox};
 use crate::self_fence::{self, instance};
 
 const TREE_CONNECT: &CStr = c"struct smbd_smb2_tree_connect_state";
@@ -88,8 +87,8 @@ unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const
     if kind == CREATE {
         create_file::end_create();
         reclaim::end_create(SUCCESS);
-    } else if kind == SET_INFO {
-        end_set_info(response.as_ref());
+    } else if let Some(response) = response.as_ref().filter(|_| kind == SET_INFO) {
+        end_set_info(response);
     } else if kind == LOCK {
         // SAFETY: `kind` is the type of the request's state.
         unsafe { locks::report_before_response(request) };
@@ -115,16 +114,16 @@ fn begin_response(request: tevent::Request, kind: &CStr, takes_error: bool) -> O
     // The states of READ, WRITE and IOCTL have their handle among the first members in all versions.
     let handle = || request.first_words(4).find_map(|word| files::handle_at(word.addr()));
     let written = [WRITE, IOCTL].contains(&kind).then(handle).flatten();
-    let is_strict = |file: &_| files::with(*file, |known| known.is_strict()) == Some(true);
-    changed.extend(written.map(|(_, file)| file).filter(is_strict));
+    changed.extend(written.map(|(_, file)| file).filter(|file| driver::is_strict(*file)));
     if kind == READ {
         revealed.extend(handle().map(|(_, file)| file));
     } else if kind == QUERY_INFO {
         revealed
             .extend(EXAMINED.take().and_then(|fsp| files::handle_at(fsp.address())).map(|(_, file)| file));
     } else if kind == QUERY_DIRECTORY {
+        let may_be_listed = |it: &files::File| it.machine.is_busy() || it.is_directory();
         files::all(|all| {
-            revealed.extend(all.iter().filter(|(_, it)| it.machine.is_busy()).map(|(file, _)| *file))
+            revealed.extend(all.iter().filter(|(_, it)| may_be_listed(it)).map(|(file, _)| *file))
         });
     }
     let response = response
@@ -166,20 +165,6 @@ fn complete(request: tevent::Request, error: Option<Errno>) {
     }
 }
 
-/// Holds all further output until `response` is released. See [`Hold::Output`].
-fn hold_output(response: Rc<Response>, acknowledges: bool) {
-    let wait_for_syncs = || driver::wait_for(|_| true);
-    if response.waits() {
-        if let Some(_barrier) = Barrier::raise(wait_for_syncs) {
-            return response.hold(Hold::Output { _barrier, acknowledges });
-        }
-        wait_for_syncs();
-    }
-    if response.waits() || (acknowledges && response.error().is_some()) {
-        output::discard();
-    }
-}
-
 /// Samba calls this function for a request that it has completed at once. If the request is held instead, the
 /// call must not run its callback.
 ///
@@ -211,13 +196,14 @@ unsafe extern "C" fn _tevent_req_nterror(
     let kind = if status == SUCCESS { c"" } else { request.kind() };
     // A request that fails may have made some of its changes.
     if let Some(response) = tree_connect::any().then(|| begin_response(request, kind, false)).flatten() {
+        if kind == SET_INFO {
+            end_set_info(&response);
+        }
         hold_output(response, false);
     }
     if kind == CREATE {
         create_file::end_create();
         reclaim::end_create(status);
-    } else if kind == SET_INFO {
-        end_set_info(None);
     } else if kind == LOCK && files::all(|files| !files.is_empty()) {
         // SAFETY: `kind` is the type of the request's state.
         unsafe { locks::report_before_response(request) };
@@ -250,7 +236,8 @@ struct AffectedOpen {
 
 /// Finishes a SET_INFO. Its changes are committed to the cluster while they are being synced. For a dirty
 /// open, the commit may be postponed.
-fn end_set_info(response: Option<&Rc<Response>>) {
+fn end_set_info(response: &Rc<Response>) {
+    response.awaits_reports.set(true);
     let affected = affected_opens();
     let mut changed_files = Vec::from_iter(files::RENAMED.take());
     changed_files.extend(affected.iter().map(|open| open.fsp.file_id()));
@@ -265,22 +252,23 @@ fn end_set_info(response: Option<&Rc<Response>>) {
             && files::only_open(file).is_some()
             && deferred::postpone_handle(open.id, file.key(), open.state);
         if !is_postponed {
-            requests.push(Request::Handle { open: open.id, state: open.state });
+            requests.push((file.key(), Request::Handle { open: open.id, state: open.state }));
         }
     }
-    for file in changed_files.into_iter().filter(|file| !files::is_announced_dirty(*file)) {
+    for file in changed_files.iter().filter(|file| !files::is_announced_dirty(**file)) {
         deferred::send_for(&file.key());
     }
     for open in affected.iter().filter(|open| sticky_time::must_be_reported(open.fsp)) {
         sticky_time::report(open.fsp);
     }
-    for request in requests {
-        connection::ask(&request);
+    for (file, request) in requests {
+        connection::tell(file, &request, drop);
     }
+    changed_files.iter().for_each(|file| outbox::keep_for(&file.key(), Rc::clone(response)));
     // After a failover, the file is deleted unless a local program has saved it since. That can be told only
     // of a file at rest.
     let is_marked = |open: &&AffectedOpen| open.state.has_marked_file && !open.before.has_marked_file;
-    for (open, response) in affected.iter().filter(is_marked).zip(response.into_iter().cycle()) {
+    for open in affected.iter().filter(is_marked) {
         let file = open.fsp.file_id();
         if files::with(file, |known| known.is_strict() && known.machine.needs_ticks()) == Some(true) {
             driver::settle(open.fsp);

@@ -16,6 +16,7 @@ use super::{files, stamp, sync};
 use crate::abi::smbd::{FileTimes, Flag, Fsp, TIME_OMITTED};
 use crate::abi::syslog::Problem;
 use crate::abi::{release, vfs};
+use crate::connection::outbox;
 
 const NS_PER_S: i64 = 1_000_000_000;
 
@@ -30,14 +31,21 @@ fn write_time(fsp: Fsp) -> Option<(i64, bool)> {
 /// Reports the handle's sticky write time to the cluster before a write replaces it, unless the cluster
 /// already knows that time.
 pub(super) fn before_write(fsp: Fsp) {
+    if report_if_new(fsp) {
+        outbox::finish();
+    }
+}
+
+/// Returns whether the handle has a sticky write time.
+fn report_if_new(fsp: Fsp) -> bool {
     if release::current().layout.delays_write_time {
-        return;
+        return false;
     }
     let Some((time_ns, _)) = write_time(fsp) else {
         // This handle has no sticky write time, so the coming write is meant to change the file's write time.
         // Forget the time that was last reported, so that it is not restored afterwards.
         files::with(fsp.file_id(), |known| known.write_time_ns = None);
-        return;
+        return false;
     };
     let is_new = files::with(fsp.file_id(), |known| {
         !known.machine.has_change_in_flight() && known.write_time_ns.replace(time_ns) != Some(time_ns)
@@ -45,6 +53,7 @@ pub(super) fn before_write(fsp: Fsp) {
     if is_new == Some(true) {
         driver::feed(fsp.file_id(), |machine| machine.reports_times());
     }
+    true
 }
 
 /// Whether the shim must report the file's write time to the cluster before it reports that the handle's
@@ -68,7 +77,7 @@ pub(super) fn report(fsp: Fsp) {
     if may_be_lost(fsp) {
         driver::feed(fsp.file_id(), |machine| machine.reports_times());
     }
-    before_write(fsp);
+    report_if_new(fsp);
 }
 
 /// Sets the file's write time back to `reported_ns` if that time has since been replaced. There are two such

@@ -20,7 +20,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::rc::Rc;
 use std::{fs, ptr, thread};
 
-use durability::SyncResult;
+use durability::{Errno, SyncResult};
 
 use super::unsynced::{self, Changes, Part};
 use crate::abi::errno;
@@ -41,8 +41,10 @@ pub(super) struct Plan {
     reopened: Vec<fs::File>,
     directories: Vec<(Conn<'static>, CString)>,
     changes: Vec<Changes>,
-    /// A failure while the plan was prepared. The sync can have no better result.
-    failure: Option<SyncResult>,
+    /// Why a part could not be opened, for example for lack of descriptors.
+    missing: Option<Errno>,
+    /// Whether a part is not in a file system of the kernel.
+    bypasses_kernel: bool,
 }
 
 impl Plan {
@@ -62,7 +64,7 @@ impl Plan {
                 self.reopened.push(file);
             } else if !self.open(conn, &directory, &name) {
                 // Another process has renamed the file.
-                self.failure = self.failure.max(Some(SyncResult::NotStarted));
+                self.missing = Some(libc::ENOENT);
             }
         }
         self.changes.extend(changes.into_iter().flatten());
@@ -85,7 +87,10 @@ impl Plan {
     pub(super) fn add_directory(&mut self, conn: Conn<'static>, path: &CStr) {
         if !self.directories.iter().any(|known| (known.0, &*known.1) == (conn, path)) {
             self.directories.push((conn, path.into()));
+            let opened = self.opened.len();
             self.open(conn, path, CURRENT);
+            let noted = self.opened.get(opened).map(|directory| note_directory(*directory));
+            self.changes.extend(noted.and_then(|directory| unsynced::changes(directory, Part::Inode)));
         }
     }
 
@@ -105,13 +110,13 @@ impl Plan {
 
     /// Opens a file or directory and adds it to the plan. Returns false if it no longer exists.
     fn open(&mut self, conn: Conn<'static>, directory: &CStr, name: &CStr) -> bool {
+        self.bypasses_kernel |= conn.bypasses_kernel();
         // SAFETY: the connection exists. Samba makes the same call for each request.
         let enter = || unsafe { smbd::chdir_current_service(conn) };
         match if enter() || as_root(enter) { open(conn, directory, name) } else { Err(libc::EACCES) } {
             Ok(fsp) => self.opened.push(fsp),
             Err(libc::ENOENT) => return false,
-            // A failed lookup does not show that the storage has lost data.
-            Err(_) => self.failure = self.failure.max(Some(SyncResult::NotStarted)),
+            Err(error) => self.missing = Some(error),
         }
         true
     }
@@ -134,7 +139,7 @@ impl Plan {
             // SAFETY: the handle and the request exist.
             unsafe { smbd::aio_add_req_to_fsp(*fsp, *request) };
         }
-        let result = Cell::new(self.failure.unwrap_or(SyncResult::Done));
+        let result = Cell::new(self.missing.map_or(SyncResult::Done, SyncResult::Failed));
         let job = Rc::new(Job { result, plan: self, request, done: Box::new(done) });
         for fsp in all {
             // SAFETY: the file is open.
@@ -143,7 +148,7 @@ impl Plan {
             });
             let of_part = Rc::clone(&job);
             if part.and_then(|part| part.then(move |part| of_part.part_has_ended(part))).is_none() {
-                job.result.set(job.result.get().max(SyncResult::NotStarted));
+                job.result.set(job.result.get().max(SyncResult::Failed(libc::ENOMEM)));
             }
         }
         job.finish_if_last();
@@ -154,7 +159,7 @@ impl Plan {
     pub(super) fn duplicate(self) -> Result<Duplicates, Box<Self>> {
         let files: Option<Vec<_>> =
             self.handles.iter().chain(&self.opened).map(|fsp| fsp.duplicate()).collect();
-        let Some(mut files) = files.filter(|_| self.failure.is_none()) else { return Err(Box::new(self)) };
+        let Some(mut files) = files.filter(|_| self.missing.is_none()) else { return Err(Box::new(self)) };
         self.opened.into_iter().for_each(close);
         files.extend(self.reopened);
         Ok(Duplicates { files, changes: self.changes })
@@ -163,20 +168,24 @@ impl Plan {
     /// Syncs, and blocks until that is done.
     pub(super) fn run(self) -> SyncResult {
         let mut descriptors = Vec::from_iter(self.reopened.iter().map(AsRawFd::as_raw_fd));
-        let mut result = self.failure.unwrap_or(SyncResult::Done);
+        let mut result = SyncResult::Done;
         for &fsp in self.handles.iter().chain(&self.opened) {
             match fsp.kernel_descriptor() {
                 Some(descriptor) => descriptors.push(descriptor),
                 None => result = result.max(sync_through_modules(fsp)),
             }
         }
-        let result = result.max(fsync_together(&descriptors));
-        self.finish(result)
+        let of_missing = match self.missing {
+            Some(error) if self.bypasses_kernel || is_on_fuse() => SyncResult::Failed(error),
+            Some(_) => sync_file_system(descriptors.first().copied()),
+            None => SyncResult::Done,
+        };
+        self.finish(result.max(of_missing).max(fsync_together(&descriptors)))
     }
 
     /// Closes what was opened for the plan, without a sync.
     pub(super) fn abandon(self) {
-        self.finish(SyncResult::NotStarted);
+        self.finish(SyncResult::Cancelled);
     }
 
     fn finish(self, result: SyncResult) -> SyncResult {
@@ -185,6 +194,41 @@ impl Plan {
             self.changes.into_iter().for_each(Changes::are_synced);
         }
         result
+    }
+}
+
+/// Notes that an entry of a directory changes. Until that is synced, another process has to sync the
+/// directory before it lists it.
+pub(super) fn note_directory(directory: Fsp) -> FileId {
+    let id = directory.conn().file_id(&directory.name().stat());
+    unsynced::note(id, Part::Inode);
+    id
+}
+
+/// Like [`note_directory`], for the directory in which `path` may be about to be made.
+pub(super) fn note_directory_of(conn: Conn, path: &CStr) {
+    id_of(conn, &split(path).0).into_iter().for_each(|directory| unsynced::note(directory, Part::Inode));
+}
+
+/// Whether the working directory is on FUSE, which does not pass on the sync of a whole file system.
+fn is_on_fuse() -> bool {
+    // SAFETY: all-zero bytes are a valid `statfs`, and the path is a C string.
+    unsafe {
+        let mut found: libc::statfs = std::mem::zeroed();
+        libc::statfs(CURRENT.as_ptr(), &mut found) != 0 || found.f_type == libc::FUSE_SUPER_MAGIC
+    }
+}
+
+/// Syncs the file system of a descriptor, or else all file systems. That is slow, but needs no new
+/// descriptor.
+fn sync_file_system(descriptor: Option<RawFd>) -> SyncResult {
+    // SAFETY: the calls take no pointers.
+    unsafe {
+        let Some(descriptor) = descriptor else {
+            libc::sync();
+            return SyncResult::Done;
+        };
+        result_of(libc::syncfs(descriptor), errno())
     }
 }
 
@@ -231,17 +275,13 @@ pub(super) fn is_own() -> bool {
 /// `sync always`.
 fn sync_through_modules(fsp: Fsp<'static>) -> SyncResult {
     if needs_main_loop(fsp) || bind_to_main_loop(fsp.conn()).is_none() {
-        return SyncResult::NotStarted;
+        return SyncResult::Failed(libc::EIO);
     }
     IS_BLOCKING.set(true);
     // SAFETY: the file is open.
     let result = result_of(unsafe { smbd::smb_vfs_fsync_sync(fsp) }, errno());
     IS_BLOCKING.set(false);
-    match result {
-        // This is not a storage error: Samba could not create its temporary event loop.
-        SyncResult::Failed(libc::EMFILE | libc::ENFILE) => SyncResult::NotStarted,
-        result => result,
-    }
+    result
 }
 
 /// Ties the VFS module `ceph_new` to Samba's main event loop, by starting an fsync of the share's root in

@@ -55,9 +55,8 @@ impl Waker {
             let events = Events::main()?;
             // SAFETY: the call takes no pointers.
             let descriptor = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) };
-            slot.set(
-                (descriptor >= 0 && events.when_readable(descriptor, action)).then_some(Self(descriptor)),
-            );
+            std::mem::forget((descriptor >= 0).then(|| events.when_readable(descriptor, action))??);
+            slot.set(Some(Self(descriptor)));
         }
         slot.get()
     }

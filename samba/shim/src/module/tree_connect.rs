@@ -223,8 +223,9 @@ fn tree_connect_of(conn: Conn<'_>) -> Option<&TreeConnect> {
 /// Registers [`follow_storage`] with the event loop. Retries later if the process is out of descriptors.
 fn begin_following() {
     let Some(events) = Events::main() else { return };
-    if !self_fence::changes::watch().is_some_and(|changes| events.when_readable(changes, follow_storage)) {
-        events.after(RETRY_INTERVAL, begin_following);
+    match self_fence::changes::watch().and_then(|changes| events.when_readable(changes, follow_storage)) {
+        Some(watch) => std::mem::forget(watch),
+        None => _ = events.after(RETRY_INTERVAL, begin_following),
     }
 }
 
