@@ -3,10 +3,11 @@
 use std::{cell::RefCell, pin::pin, process::Command};
 
 use futures::future::{join_all, try_join_all};
+use futures::{StreamExt, stream};
 use harness::smb_client::Visit;
 use node::cluster::config::Profile;
 
-use crate::data_safety::scene::{Mode, NEW, OLD, Scene, assert_none};
+use crate::data_safety::scene::{Mode, NEW, OLD, Scene, assert_none, reading};
 use crate::prelude::*;
 
 /// How long a test waits for a response that must not come.
@@ -184,6 +185,51 @@ async fn a_power_cut_during_slow_syncs_takes_nothing_that_any_thread_was_told() 
         }
     }
     assert_none("lost", &wrong);
+}
+
+/// One client caches many files, and another writes to all but the last, 32 at a time.
+#[test(EverySamba, Ext4, Long)]
+async fn a_power_cut_during_many_slow_writes_leaves_no_stale_cache() {
+    const FILES: usize = 128;
+    let syncs = controlled_syncs(25 * SLOW);
+    let options = pair().with_preload(&syncs).with_volume(SHARE, FileSystem::Ext4);
+    let mut scene = Scene::start_with(Mode::Strict, options).await;
+    let (reader, writer) = (scene.client().await, scene.client().await);
+    let (mut cached, mut targets) = (Vec::new(), Vec::new());
+    for name in (0..FILES).map(|number| number.to_string()) {
+        make_file(&scene.path(&name), OLD);
+        // Beside an open without a lease, Samba would grant the reader no handle caching.
+        let request = CreateRequest::new(&name).with_lease(Lease::request(LeaseState::READ));
+        targets.push(writer.tree.create(request).await.unwrap());
+    }
+    nix::unistd::syncfs(fs::File::open(scene.path("")).unwrap()).unwrap();
+    for target in &targets {
+        cached.push(reader.durable(reading(target.path())).await);
+    }
+    let written = RefCell::new(Vec::new());
+    let writes = stream::iter(&targets[..FILES - 1]).for_each_concurrent(32, async |target| {
+        if target.write(0, NEW).await.is_ok() {
+            written.borrow_mut().push(target.path());
+        }
+    });
+    let failure = async {
+        wait::until!(!written.borrow().is_empty(), "the first write");
+        wait::let_pass("a random part of the others", rand::random_range(0..25) * SLOW).await;
+        scene.cut_power([]).await;
+    };
+    tokio::join!(writes, failure);
+
+    let (reader, written, mut wrong) = (scene.again(&reader).await, written.take(), Vec::new());
+    for open in &cached[..FILES - 1] {
+        let reclaimed = reader.tree.create(open.reconnect_request()).await;
+        let has_cache = reclaimed.is_ok_and(|open| open.lease_state() != LeaseState::NONE);
+        let found = fs::read(scene.path(open.path())).unwrap();
+        if (has_cache && found != OLD) || (written.contains(&open.path()) && found != NEW) {
+            wrong.push(format!("{}: cached: {has_cache}, {found:?}", open.path()));
+        }
+    }
+    assert_none("stale or lost", &wrong);
+    reader.reclaim(&cached[FILES - 1]).await.unwrap();
 }
 
 /// Some file systems notice only at the sync that they are full.
