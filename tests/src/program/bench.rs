@@ -580,7 +580,7 @@ async fn everyday_table(
         for (share, Cost { time, syncs, commits }) in EverydayBenchmark::SHARES.into_iter().zip(costs) {
             let ms = time.as_secs_f64() * 1000.0;
             let ratio = time.div_duration_f64(costs[0].time);
-            print!("{ms:>7.1}{ratio:>6.2}{syncs:>5.1}{commits:>5.1}");
+            print!(" {ms:>6.1} {ratio:>5.2} {syncs:>4.1} {commits:>4.1}");
             table[&name][clients.to_string()][share] =
                 json!({ "ms": ms, "to_plain": ratio, "syncs": syncs, "commits": commits });
         }
