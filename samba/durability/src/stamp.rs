@@ -19,6 +19,14 @@ const CLOCK_TICK_MAX_NS: u64 = 10_000_000;
 /// reach the storage daemons (OSDs).
 const WRITE_BACK_MAX_NS: i64 = 2_000_000_000;
 
+/// The latest change time that the eviction of its CephFS client can give a file that was `seen` just now,
+/// and that no later write on any node can have. `own_ns` is the time of day of this node, and `slowest_ns`
+/// the earliest one of any node. This node's own clock counts only for its own last write.
+#[must_use]
+pub fn unchanged_until_ns(seen: FileStamp, own_ns: i64, slowest_ns: i64) -> i64 {
+    seen.change_time_ns.saturating_add(WRITE_BACK_MAX_NS).max(slowest_ns).min(own_ns)
+}
+
 /// The current metadata of a file. Times are in nanoseconds since 1970.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Found {
@@ -115,6 +123,16 @@ mod tests {
                 Found { stamp: stamp(size, written, change), access_time_ns: accessed * SECOND, born_ns: 0 };
             assert_eq!(found.compare(&known), expected, "{case}");
             assert_eq!(found.compare(&FileState { is_changing: true, ..known }), Ok(()), "{case}");
+        }
+    }
+
+    #[test]
+    fn a_clock_that_is_ahead_vouches_only_for_the_last_write() {
+        for (changed, own, slowest, expected) in
+            [(20, 90, 90, 90), (20, 390, 90, 90), (380, 390, 90, 382), (389, 390, 90, 390), (20, 90, 390, 90)]
+        {
+            let until_ns = unchanged_until_ns(stamp(7, changed, changed), own * SECOND, slowest * SECOND);
+            assert_eq!(until_ns, expected * SECOND);
         }
     }
 

@@ -47,7 +47,7 @@ pub use file::{
 pub use frame::{ANY_FILE, FrameBuffer, FrameError, Intent, Record, RecordKey, Reply, Request};
 pub use page::{
     BoundService, FilterKey, LeaseWriter, Limits, NodeSlot, PageError, PageLease, PageReader, PageWriter,
-    Prelude, StorageTraits,
+    Prelude, StorageTraits, Waiting,
 };
 pub use run_dir::make_private_dir;
 pub use tdb::{CTDB_HEADER_LEN, CtdbFlags, Database, DatabaseFile, TdbError};

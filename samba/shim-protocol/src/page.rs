@@ -27,6 +27,8 @@
 //!    1120        8  expected_until_ns            until when an smbd without a lease holds its clients
 //!    1128        4  rehearsal_port               the source port of the sidecar's last SMB connection
 //!    1132        4  storage                      one bit for each field of StorageTraits
+//!    1136        8  slowest_clock_ns             the earliest time of day of any node, minus CLOCK; 0 unknown
+//!    1144       24  waiting                      the fields of Waiting, in their order
 //!    4088        8  times_fenced                 how often the self-fence has ended an instance
 //!    4096     rest  filter                       a Bloom filter with two bits for each tracked key
 //! ```
@@ -60,7 +62,7 @@ use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::ptr::NonNull;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering, fence};
+use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io, mem, ptr};
 
@@ -122,7 +124,9 @@ struct PageLayout {
     expected_until_ns: AtomicU64,
     rehearsal_port: AtomicU32,
     storage: AtomicU32,
-    zero_to_page_end: [u8; 2952],
+    slowest_clock_ns: AtomicI64,
+    waiting: [AtomicU64; 3],
+    zero_to_page_end: [u8; 2920],
     times_fenced: AtomicU64,
 }
 
@@ -147,6 +151,25 @@ pub struct StorageTraits {
     /// Whether a write from a killed process can reach the storage so late that it overwrites newer data from
     /// another node.
     pub has_late_writes: bool,
+}
+
+/// How the processes of `smbd` wait for an expired service lease to be renewed. With the default, they end.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Waiting {
+    /// The length of a whole lease. A waiting process ends at most this long after its lease is revoked.
+    pub lease_ns: u64,
+    /// How long after the end of the lease a process may wait.
+    pub max_ns: u64,
+    /// Like `max_ns`, for a process whose requests to the storage have not all ended.
+    pub in_flight_max_ns: u64,
+}
+
+impl PageLayout {
+    fn waiting(&self) -> Waiting {
+        let [lease_ns, max_ns, in_flight_max_ns] =
+            self.waiting.each_ref().map(|it| it.load(Ordering::SeqCst));
+        Waiting { lease_ns, max_ns, in_flight_max_ns }
+    }
 }
 
 /// Parameters that the sidecar sets once, when it opens the page.
@@ -457,6 +480,19 @@ impl PageWriter {
         self.set_look_at(NEW_OPENS, asks);
     }
 
+    /// Publishes the present time of day of the node whose clock is furthest behind, in nanoseconds since
+    /// 1970.
+    pub fn set_slowest_time_of_day(&mut self, time_ns: i64) {
+        let offset_ns = time_ns.saturating_sub_unsigned(now_ns());
+        self.mapping.layout().slowest_clock_ns.store(offset_ns, Ordering::SeqCst);
+    }
+
+    /// Tells the `smbd` processes how to wait for an expired lease.
+    pub fn set_waiting(&mut self, Waiting { lease_ns, max_ns, in_flight_max_ns }: Waiting) {
+        let fields = self.mapping.layout().waiting.iter().zip([lease_ns, max_ns, in_flight_max_ns]);
+        fields.for_each(|(field, value)| field.store(value, Ordering::SeqCst));
+    }
+
     /// Tells the `smbd` processes the traits of the storage.
     pub fn set_storage(&mut self, traits: StorageTraits) {
         let flag = |is_set, flag| if is_set { flag } else { 0 };
@@ -600,8 +636,7 @@ impl LeaseWriter {
         self.mapping.layout().instance_tag.store(0, Ordering::SeqCst);
     }
 
-    /// Sets the deadline of the service lease. Despite its name, this method can also shorten the lease. A
-    /// deadline of 0 kills the `smbd` processes at once.
+    /// Sets the deadline of the service lease. Despite its name, this method can also shorten the lease.
     pub fn extend(&self, deadline_ns: u64) {
         self.mapping.layout().lease_deadline_ns.store(deadline_ns, Ordering::SeqCst);
     }
@@ -615,6 +650,11 @@ impl LeaseWriter {
     /// How often [`Self::count_fence`] was called for this page, by any process.
     pub fn times_fenced(&self) -> u64 {
         self.mapping.layout().times_fenced.load(Ordering::SeqCst)
+    }
+
+    /// See [`PageWriter::set_waiting`].
+    pub fn waiting(&self) -> Waiting {
+        self.mapping.layout().waiting()
     }
 
     /// The present lease; `None` if no instance may serve.
@@ -749,6 +789,16 @@ impl PageReader {
     /// See [`PageWriter::set_ask_before_opens`].
     pub fn must_ask_before_opens(&self) -> bool {
         self.mapping.layout().look_at_all.load(Ordering::SeqCst) & NEW_OPENS != 0
+    }
+
+    /// The present value of [`PageWriter::set_slowest_time_of_day`]. Until that is set, it is a time in 1970.
+    pub fn slowest_time_of_day_ns(&self) -> i64 {
+        self.mapping.layout().slowest_clock_ns.load(Ordering::SeqCst).saturating_add_unsigned(now_ns())
+    }
+
+    /// See [`PageWriter::set_waiting`].
+    pub fn waiting(&self) -> Waiting {
+        self.mapping.layout().waiting()
     }
 
     /// See [`PageWriter::set_storage`].

@@ -14,6 +14,7 @@
 //! | `own_opens` | what the next store of an open's record means |
 //! | `changes` | the operations that change a file |
 //! | `response` | what has to happen before a client gets a response |
+//! | `lookups` | the names and files that a response reveals without a handle of them |
 //! | `reclaim`, `moved_file`, `create_contexts` | a reclaim, and the comparison of its file |
 //! | `replay` | a CREATE that a client sends again, because its server died |
 //! | `stale_leases` | the leases that Samba leaves behind for disconnected opens |
@@ -56,6 +57,7 @@ mod impersonation;
 mod interfaces;
 pub(crate) mod lock_view;
 mod locks;
+mod lookups;
 mod moved_file;
 mod negotiate;
 mod other_mounts;

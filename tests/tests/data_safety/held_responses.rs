@@ -109,6 +109,54 @@ async fn a_listing_waits_for_the_sync_of_a_name_that_another_process_has_made() 
     assert!(String::from_utf8(listing.await.unwrap()).unwrap().contains("new"));
 }
 
+/// Each answer would be wrong after a power cut. Each comes from a process of its own.
+#[test(EverySamba, Long)]
+async fn no_lookup_reveals_what_another_process_has_not_synced() {
+    let syncs = controlled_syncs(SLOW);
+    let scene = Scene::start_with(Mode::Strict, pair().with_preload(&syncs)).await;
+    ["names", "moves", "moves/old", "moves/old/in", "sizes"]
+        .iter()
+        .for_each(|it| drop(make_dir(&scene.path(it))));
+    ["names/old", "moves/old/in/file", "sizes/file"].iter().for_each(|it| make_file(&scene.path(it), b""));
+    let of = |path, disposition, options| CreateRequest { disposition, options, ..CreateRequest::new(path) };
+    let file = |path| of(path, CreateDisposition::Open, CreateRequest::new("").options);
+    let directory = |path| of(path, CreateDisposition::Open, CreateOptions::DIRECTORY_FILE);
+    let clients = join_all((0..9).map(|_| scene.client())).await;
+    let renamed = clients[0].tree.create(file(r"names\old")).await.unwrap();
+    let moved = clients[1].tree.create(directory(r"moves\old")).await.unwrap();
+    let written = clients[2].tree.create(file(r"sizes\file")).await.unwrap();
+    let holds = ["names.hold", "moves.hold", "sizes/file.hold"].map(|name| scene.path(name));
+    holds.iter().for_each(|hold| fs::write(hold, "").unwrap());
+    let mut changes = pin!(async {
+        let renames = (renamed.rename(r"names\new", false), moved.rename(r"moves\new", false));
+        tokio::try_join!(renames.0, renames.1, written.write(0, NEW))
+    });
+    assert_silent("the changes", &mut changes).await;
+
+    let taken = CreateRequest { disposition: CreateDisposition::Create, ..file(r"names\new") };
+    let lookups = [file(r"names\old"), taken, file(r"moves\old\in\file"), file(r"moves\new\in\file")];
+    let early = RefCell::new(Vec::new());
+    let note = |what: &str| early.borrow_mut().extend(holds[0].exists().then(|| what.to_owned()));
+    let opens = join_all(lookups.iter().zip(&clients[3..]).map(async |(request, client)| {
+        let is_open = client.tree.create(request.clone()).await.is_ok();
+        note(&request.path);
+        is_open
+    }));
+    let listing = async {
+        clients[7].tree.visit(&directory("sizes"), &Visit::List).await.unwrap();
+        note("the listing");
+    };
+    let release = async {
+        assert!(clients[8].tree.create(file(r"sizes\missing")).await.is_err(), "nobody changes these names");
+        wait::let_pass("the time for early answers", SILENCE).await;
+        holds.iter().for_each(|hold| fs::remove_file(hold).unwrap());
+    };
+    let (changes, opens, ..) = tokio::join!(changes, opens, listing, release);
+    changes.unwrap();
+    assert_eq!(opens, [false, false, false, true]);
+    assert_none("answered too early", &early.take());
+}
+
 /// The other nodes pause, so that nothing can be committed.
 #[test(EverySamba, Long)]
 async fn smbd_goes_on_during_the_commit_of_a_report_and_no_response_overtakes_it() {

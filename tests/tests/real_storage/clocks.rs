@@ -87,6 +87,32 @@ fn clock_skew_between_nodes_costs_no_handle_on_glusterfs() {
     on(FsKind::Glusterfs, separate(), nodes_differ);
 }
 
+#[test(Samba, Ceph, Manual)]
+fn a_local_write_costs_the_handle_although_the_clock_of_its_node_was_ahead() {
+    on(FsKind::Cephfs, separate(), async |cluster| {
+        let paths = ["written", "untouched"].map(|name| cluster.site().share_dir().join(name));
+        let write = |cluster: &Cluster, file, text| {
+            cluster.fs().machines[1].sh(&format!("umask 0; echo {text} 1<>{file:?}; sync {file:?}"))
+        };
+        paths.iter().for_each(|file| drop(write(cluster, file, "old")));
+        cluster.kill(0).unwrap();
+        cluster.fs().set_clock(0, 300);
+        cluster.start_node(0).await.unwrap();
+        let client = Client::new(cluster.credentials());
+        let (_session, share) = wait::until!(cluster.connect(&client, 0).await, "the share");
+        let written = share.create(CreateRequest::durable_v2_with_lease("written")).await.unwrap();
+        let untouched = share.create(CreateRequest::durable_v2_with_lease("untouched")).await.unwrap();
+        wait::let_pass("the first confirmation", Duration::from_secs(8)).await;
+
+        cluster.kill(0).unwrap();
+        let (_session, share) = wait::until!(cluster.connect(&client, 1).await, "the share");
+        write(cluster, &paths[0], "new");
+
+        assert_refused(share.create(written.reconnect_request()).await, NtStatus::OBJECT_NAME_NOT_FOUND);
+        reclaim(&share, &untouched).await.unwrap();
+    });
+}
+
 /// A file is written at a node whose clock is ahead. It is then truncated at a second node, which sets the
 /// file's change time to an earlier value. When Ceph evicts the second node's session, the change time jumps
 /// forward again, to the time of the write.

@@ -11,7 +11,7 @@ use shim_protocol::Database;
 
 use super::driver::{self, Changing};
 use super::pending::{Hold, Response};
-use super::{files, stamp, sticky_time, sync, tree_connect};
+use super::{files, lookups, stamp, sticky_time, sync, tree_connect};
 use crate::abi::smbd::{FileId, FileTimes, Flag, Fsp, Name, TIME_OMITTED};
 use crate::abi::status::Status;
 use crate::abi::tevent::{Events, Request};
@@ -19,6 +19,7 @@ use crate::abi::vfs::{self, AioState, Handle, Table, Word};
 use crate::abi::{Opaque, databases, keeping_errno, real, release, set_errno};
 use crate::connection::deferred;
 use crate::self_fence;
+use crate::self_fence::pause::WriteInFlight;
 
 /// The state of an asynchronous operation of this module.
 #[derive(Clone, Copy, Default)]
@@ -187,6 +188,9 @@ unsafe extern "C" fn renameat(
         return -1;
     }
     super::deletion::before_open(from_in.conn());
+    if from.stat().mode & libc::S_IFMT == libc::S_IFDIR {
+        lookups::directory_moves_to(to.path());
+    }
     // Remember the file, so that the record changes of this rename can be reported to the sidecar together.
     // Only the end of a SET_INFO clears `RENAMED`, so we must be sure that this request is a SET_INFO.
     // `is_exclusive` ensures that: Samba renames a file with such an open in no other request.
@@ -282,6 +286,8 @@ unsafe extern "C" fn pwrite_send(
     // The announcement comes first. It marks the opens of all readers, so their breaks need no commits.
     let changing = begin_change(fsp, Change::Data);
     break_read_leases(fsp);
+    // These writes do not go through the C library, where the self-fence would see them.
+    let in_flight = (fsp.conn().bypasses_kernel() || sync::needs_main_loop(fsp)).then(WriteInFlight::begin);
     // SAFETY: the caller's arguments are passed through.
     let write = unsafe {
         vfs::smb_vfs_call_pwrite_send(handle.next(), request.as_parent(), events, fsp, data, len, offset)
@@ -290,6 +296,7 @@ unsafe extern "C" fn pwrite_send(
         let mut aio = AioState::default();
         // SAFETY: the request has ended.
         let result = unsafe { vfs::smb_vfs_call_pwrite_recv(write, &mut aio) };
+        drop(in_flight);
         changing.into_iter().for_each(Changing::end_async);
         complete(request, Outcome { result, aio });
     })?;

@@ -21,7 +21,7 @@ use shim_protocol::BACKGROUND_SYNC_THREAD;
 use super::sync::{self, Duplicates};
 use super::task::Task;
 use super::unsynced::{self, Part};
-use super::{driver, files, tree_connect};
+use super::{driver, files, lookups, tree_connect};
 use crate::abi::smbd::{FileId, Flag, Fsp};
 use crate::abi::syslog::Problem;
 use crate::abi::tevent::Events;
@@ -133,7 +133,8 @@ pub(super) unsafe extern "C" fn disconnect(handle: vfs::Handle) {
     log_failure(background(|state| mem::take(&mut state.next)).sync());
     running.and_then(Task::wait).into_iter().for_each(log_failure);
     // SAFETY: the caller's arguments are passed through.
-    unsafe { vfs::smb_vfs_call_disconnect(handle.next()) }
+    unsafe { vfs::smb_vfs_call_disconnect(handle.next()) };
+    lookups::take();
 }
 
 /// Adds a file to the next background sync. Returns false if that is not possible.

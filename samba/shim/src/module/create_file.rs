@@ -19,14 +19,14 @@ use super::own_opens::own_opens;
 use super::unsynced::{self, Part};
 use super::wanted::{OPEN, Wanted};
 use super::{
-    closed_files, deletion, driver, evictions, files, files_at_rest, groups, locks, reclaim, replay,
+    closed_files, deletion, driver, evictions, files, files_at_rest, groups, locks, lookups, reclaim, replay,
     stale_leases, stamp, sticky_time, sync, tree_connect,
 };
-use crate::abi::Opaque;
 use crate::abi::cookie::DurableFlag;
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Name};
 use crate::abi::status::{SUCCESS, Status, UNEXPECTED_IO_ERROR};
 use crate::abi::vfs::{self, Handle, OpenHow, Word};
+use crate::abi::{Opaque, errno, keeping_errno};
 use crate::{connection, self_fence};
 
 /// FILE_OPENED and FILE_CREATED, two values of CreateAction (MS-SMB2 2.2.14).
@@ -239,6 +239,9 @@ pub(super) unsafe extern "C" fn create_file(
             evictions::note_change_time(fsp, stamp::nanoseconds(before.ctime.tv_sec, before.ctime.tv_nsec));
         }
         driver::opened(fsp, action != OPENED);
+        if is_requested {
+            lookups::opened(fsp);
+        }
     }
     // SAFETY: `lease` and `contexts_in` are null, or point to Samba's structures.
     if let Some(fsp) = creator
@@ -333,6 +336,8 @@ pub(super) unsafe extern "C" fn openat(
         // Ask the sidecar to cancel any pending deletion of the file. If it is too late to cancel, the client
         // may still open the file, because the deleter process waits until the client has closed it again.
         let _ = deletion::check_open(fsp.conn(), fsp.base().unwrap_or(fsp).name(), true);
+    } else if fd == -1 && errno() == libc::ENOENT {
+        keeping_errno(|| lookups::missed_in(directory));
     }
     fd
 }

@@ -351,8 +351,8 @@ fn report(file: FileId, is_changing: bool) {
 
 /// Chooses what to sync for a file. If possible, the plan uses the handle `through`.
 pub(super) fn plan(file: FileId, through: Option<Fsp>) -> Plan {
-    let known = files::with(file, |known| (known.handles.clone(), known.directories.clone()));
-    let (mut handles, directories) = known.unwrap_or_default();
+    let known = files::with(file, |it| (it.handles.clone(), it.directories.clone(), it.found_at.clone()));
+    let (mut handles, directories, found_at) = known.unwrap_or_default();
     handles.retain(|handle| handle.fsp.descriptor().is_some());
     let (streams, own): (Vec<_>, Vec<_>) = handles.iter().partition(|it| it.fsp.name().stream().is_some());
     let rank = |it: &&files::Handle| (it.fsp.has(Flag::Pathref), Some(it.fsp) != through, !it.has_changed);
@@ -360,6 +360,8 @@ pub(super) fn plan(file: FileId, through: Option<Fsp>) -> Plan {
     let mut plan = Plan::default();
     if let Some(fsp) = best.or_else(|| streams.iter().find_map(|stream: &&files::Handle| stream.fsp.base())) {
         plan.add_file(fsp);
+    } else if let Some((conn, path)) = found_at {
+        plan.add_path(conn, &path);
     }
     let is_needed =
         |it: &&&files::Handle| it.has_changed && !it.fsp.has(Flag::Pathref) && it.fsp.base().is_some();
@@ -489,7 +491,12 @@ pub(super) fn disconnect(conn: Conn) {
         feed(file, |machine| machine.responds(Rc::default(), Wait::Clients, false));
     }
     wait_for(|_| true);
-    files::all(|all| all.values_mut().for_each(|known| known.directories.retain(|(of, _)| *of != conn)));
+    files::all(|all| {
+        for known in all.values_mut() {
+            known.directories.retain(|(of, _)| *of != conn);
+            known.found_at.take_if(|(of, _)| *of == conn);
+        }
+    });
 }
 
 /// Syncs a file and reports it, if the cluster does not know it as it is.

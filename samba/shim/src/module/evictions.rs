@@ -7,7 +7,8 @@
 //!
 //! - The MDS writes the file's path to the first object when it trims its journal. So the owner of a file at
 //!   rest confirms from time to time that it is unchanged. A reclaim accepts a change time up to the last
-//!   confirmation, if the size is the same.
+//!   confirmation, if the size is the same. A file's times come from the machine that writes it, so the
+//!   confirmation has the time of the slowest clock among the nodes.
 //! - A node whose clock is ahead has written an object. Such a file never counts as at rest.
 //!
 //! This is the only place where a file's time is compared with the time of day. It does not affect a file
@@ -15,7 +16,7 @@
 
 use std::time::{Duration, Instant};
 
-use shim_protocol::{FileStamp, time_of_day_ns};
+use shim_protocol::{FileStamp, PageReader, time_of_day_ns};
 
 use super::unsynced::{self, Part};
 use crate::abi::smbd::{Flag, Fsp};
@@ -57,8 +58,10 @@ pub(super) fn confirm(
     is_concerned: bool,
     read: impl FnOnce() -> Option<FileStamp>,
 ) -> Option<(FileStamp, i64)> {
-    let until_ns = time_of_day_ns() - MARGIN_NS;
-    Some((read()?, if is_concerned { until_ns } else { 0 }))
+    let (own_ns, slowest_ns) = (time_of_day_ns(), self_fence::page().map(PageReader::slowest_time_of_day_ns));
+    let stamp = read()?;
+    let until_ns = |slowest_ns| durability::unchanged_until_ns(stamp, own_ns, slowest_ns) - MARGIN_NS;
+    Some((stamp, slowest_ns.filter(|_| is_concerned).map_or(0, until_ns)))
 }
 
 /// Notes the change time that a file had when it was opened. Our own change will hide a time in the future,

@@ -20,6 +20,9 @@ use crate::abi::smbd::{Conn, FileId, Flag, Fsp};
 use crate::connection::deferred;
 use crate::self_fence;
 
+/// A path in the share of a tree connect.
+pub(super) type Path = (Conn<'static>, CString);
+
 /// A durable open.
 pub(super) struct Open {
     pub(super) fsp: Fsp<'static>,
@@ -47,7 +50,9 @@ pub(super) struct File {
     pub(super) handles: Vec<Handle>,
     pub(super) opens: Vec<Open>,
     /// The directories in which a link, unlink or rename of the file is not synced.
-    pub(super) directories: Vec<(Conn<'static>, CString)>,
+    pub(super) directories: Vec<Path>,
+    /// Where a lookup has found the file. It is synced by this path if it has no handle.
+    pub(super) found_at: Option<Path>,
     /// What the next sync has to include for handles that were closed before it could begin.
     pub(super) closed: Vec<Duplicates>,
     /// The file's entries in the table [`super::unsynced`] when they were last passed to the machine.

@@ -15,7 +15,7 @@ use shim_protocol::{HandleState, Request};
 
 use super::driver::{self, Effects, hold_output};
 use super::pending::{Hold, Response};
-use super::{create_file, files, locks, reclaim, sticky_time, tree_connect, without_module};
+use super::{create_file, files, locks, lookups, reclaim, sticky_time, tree_connect, without_module};
 use crate::abi::smbd::{self, Fsp, Stat};
 use crate::abi::status::{SUCCESS, Status};
 use crate::abi::vfs::{self, Handle};
@@ -56,7 +56,9 @@ pub(super) unsafe extern "C" fn fstat(handle: Handle, fsp: Fsp, stat: *mut Stat)
     let result = unsafe { vfs::smb_vfs_call_fstat(handle.next(), fsp, stat) };
     if result == 0 {
         // SAFETY: the successful call has filled in `stat`.
-        super::storage_session::examine_mount(fsp, unsafe { (*stat).device });
+        let stat = unsafe { &*stat };
+        super::storage_session::examine_mount(fsp, stat.device);
+        lookups::examined(fsp, stat);
     }
     if !fsp.open().is_null() {
         // SAFETY: the kept handle is only compared, and never dereferenced.
@@ -83,7 +85,7 @@ unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const
     if instance::current().is_some() && version::is_unknown() {
         end_without_module(request.kind(), true);
     }
-    let response = begin_response(request, kind, ABOUT_DATA.contains(&kind));
+    let response = begin_response(request, kind, true);
     if kind == CREATE {
         create_file::end_create();
         reclaim::end_create(SUCCESS);
@@ -105,12 +107,14 @@ unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const
 
 /// Starts the syncs of the changes that a request has made or may have seen, and holds the output for the
 /// latter. Returns the response that waits for the former, or `None` for a request that is not about files.
-/// `takes_error` says whether the request will stay incomplete until that response is released.
-fn begin_response(request: tevent::Request, kind: &CStr, takes_error: bool) -> Option<Rc<Response>> {
+fn begin_response(request: tevent::Request, kind: &CStr, has_succeeded: bool) -> Option<Rc<Response>> {
     if !ABOUT_FILES.contains(&kind) {
         return None;
     }
+    // Such a request stays incomplete until its response is released.
+    let takes_error = has_succeeded && ABOUT_DATA.contains(&kind);
     let Effects { mut changed, mut revealed, response } = driver::effects(mem::take);
+    let lookups = lookups::take();
     // The states of READ, WRITE and IOCTL have their handle among the first members in all versions.
     let handle = || request.first_words(4).find_map(|word| files::handle_at(word.addr()));
     let written = [WRITE, IOCTL].contains(&kind).then(handle).flatten();
@@ -121,10 +125,10 @@ fn begin_response(request: tevent::Request, kind: &CStr, takes_error: bool) -> O
         revealed
             .extend(EXAMINED.take().and_then(|fsp| files::handle_at(fsp.address())).map(|(_, file)| file));
     } else if kind == QUERY_DIRECTORY {
-        let may_be_listed = |it: &files::File| it.machine.is_busy() || it.is_directory();
-        files::all(|all| {
-            revealed.extend(all.iter().filter(|(_, it)| may_be_listed(it)).map(|(file, _)| *file))
-        });
+        files::all(|all| revealed.extend(all.iter().filter(|it| it.1.is_directory()).map(|(file, _)| *file)));
+    }
+    if kind == QUERY_DIRECTORY || !has_succeeded {
+        revealed.extend(lookups.into_revealed());
     }
     let response = response
         .or_else(|| written.filter(|_| takes_error).map(|(fsp, _)| Response::through(fsp)))

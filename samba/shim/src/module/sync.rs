@@ -83,6 +83,15 @@ impl Plan {
         }
     }
 
+    /// Like [`Self::add_file`], for a file without a handle. Adds nothing if it no longer has this path.
+    pub(super) fn add_path(&mut self, conn: Conn<'static>, path: &CStr) {
+        let frame = Frame::new();
+        if let Some((_, fsp)) = as_root(|| enter(conn).then(|| conn.find(&frame, path).ok())).flatten() {
+            // SAFETY: the plan keeps no pathref handle, but opens its file again.
+            self.add_file(unsafe { fsp.kept() });
+        }
+    }
+
     /// Adds a directory, unless the plan has it.
     pub(super) fn add_directory(&mut self, conn: Conn<'static>, path: &CStr) {
         if !self.directories.iter().any(|known| (known.0, &*known.1) == (conn, path)) {
@@ -111,9 +120,8 @@ impl Plan {
     /// Opens a file or directory and adds it to the plan. Returns false if it no longer exists.
     fn open(&mut self, conn: Conn<'static>, directory: &CStr, name: &CStr) -> bool {
         self.bypasses_kernel |= conn.bypasses_kernel();
-        // SAFETY: the connection exists. Samba makes the same call for each request.
-        let enter = || unsafe { smbd::chdir_current_service(conn) };
-        match if enter() || as_root(enter) { open(conn, directory, name) } else { Err(libc::EACCES) } {
+        let is_entered = enter(conn) || as_root(|| enter(conn));
+        match if is_entered { open(conn, directory, name) } else { Err(libc::EACCES) } {
             Ok(fsp) => self.opened.push(fsp),
             Err(libc::ENOENT) => return false,
             Err(error) => self.missing = Some(error),
@@ -197,8 +205,14 @@ impl Plan {
     }
 }
 
+/// Makes the root of a share the working directory. Returns whether that has succeeded.
+fn enter(conn: Conn) -> bool {
+    // SAFETY: the connection exists. Samba makes the same call for each request.
+    unsafe { smbd::chdir_current_service(conn) }
+}
+
 /// Notes that an entry of a directory changes. Until that is synced, another process has to sync the
-/// directory before it lists it.
+/// directory before it tells which names it has.
 pub(super) fn note_directory(directory: Fsp) -> FileId {
     let id = directory.conn().file_id(&directory.name().stat());
     unsynced::note(id, Part::Inode);
@@ -293,8 +307,7 @@ fn bind_to_main_loop(conn: Conn<'static>) -> Option<()> {
         return Some(());
     }
     let events = Events::main()?;
-    // SAFETY: the connection exists. Samba makes the same call for each request.
-    unsafe { smbd::chdir_current_service(conn) };
+    enter(conn);
     let root = open(conn, CURRENT, CURRENT).ok()?;
     let frame = Frame::new();
     // SAFETY: `root` is an open handle. `ceph_new` finishes the sync before this call returns, so it is safe
@@ -335,7 +348,7 @@ pub(super) fn result_of(returned: c_int, error: c_int) -> SyncResult {
 }
 
 /// Whether the share has a VFS module that completes its I/O only in Samba's main event loop.
-fn needs_main_loop(fsp: Fsp) -> bool {
+pub(super) fn needs_main_loop(fsp: Fsp) -> bool {
     fsp.conn().has_module(c"io_uring")
 }
 
@@ -410,7 +423,7 @@ pub(super) fn split(path: &CStr) -> (CString, CString) {
     (CString::new(directory).unwrap_or_default(), CString::new(name).unwrap_or_default())
 }
 
-fn id_of(conn: Conn, path: &CStr) -> Option<FileId> {
+pub(super) fn id_of(conn: Conn, path: &CStr) -> Option<FileId> {
     let frame = Frame::new();
     conn.find(&frame, path).ok().map(|(_, fsp)| fsp.file_id())
 }

@@ -44,6 +44,8 @@ pub(super) enum Part {
     Entry,
     /// Only its times, through a change that no response acknowledges.
     Times,
+    /// Not a change, but a mark of [`super::lookups`]. No sync clears it.
+    Name,
     /// Not a change, but a mark of [`super::evictions`]. No sync clears it.
     FutureTime,
 }
