@@ -162,10 +162,11 @@ async fn nodes_that_return_never_serve_beside_a_forced_node() {
 
     let unconfirmed = cluster.run(0, &FORCE[..2]).await.unwrap_err().to_string();
     assert!(unconfirmed.contains("powered off") && unconfirmed.contains("not confirmed"), "{unconfirmed}");
-    // Restart `smbd` after its self-fence, as systemd does.
-    cluster.restart_self_fenced().await;
     cluster.run(0, &FORCE).await.unwrap();
-    cluster.wait_until("the waiting smbd", 0, |status| status.nodes[0].up).await.unwrap();
+    // The paused `smbd` has opens that no longer exist, so it ends. Restart it, as systemd does.
+    wait::until!(cluster.smbd_mut(0).has_ended(), "the end of the paused smbd");
+    cluster.restart_self_fenced().await;
+    cluster.wait_until("the new smbd", 0, |status| status.nodes[0].up).await.unwrap();
     cluster.kill(0).unwrap();
     cluster.start_node(0).await.unwrap();
     let (session, share) = cluster.connect(&client, 0).await.unwrap();

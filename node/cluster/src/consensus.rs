@@ -36,6 +36,8 @@ pub trait Consensus: Debug + Send + Sync {
     fn has_quorum(&self) -> bool;
     /// Whether this node or one of its reachable peers receives heartbeats from the sidecar of `node`.
     fn is_reachable(&self, node: NodeId) -> bool;
+    /// See [`Liveness::time_since_outage`](crate::liveness::Liveness::time_since_outage).
+    fn time_since_outage(&self) -> Duration;
     /// Whether enough nodes have disk space for new opens.
     fn has_space_for_opens(&self) -> bool;
     /// Watches the newest applied entry.
@@ -112,6 +114,10 @@ impl Consensus for RaftNode {
 
     fn is_reachable(&self, node: NodeId) -> bool {
         self.liveness().is_reachable_from_some_node(node)
+    }
+
+    fn time_since_outage(&self) -> Duration {
+        self.liveness().time_since_outage()
     }
 
     fn has_space_for_opens(&self) -> bool {

@@ -207,11 +207,7 @@ impl LeaderPlacement {
     async fn busiest_in_next_window(&self) -> Option<NodeId> {
         let calm_term = || {
             let is_healthy = |peer: &PeerStatus| peer.is_reachable && !peer.is_stalled && !peer.is_recovering;
-            let has_orphans = self.applied.read(|state| {
-                let kept: usize =
-                    Load::of(state).requests.keys().map(|owner| state.open_counts(*owner).kept).sum();
-                state.disconnected_len() > kept
-            });
+            let has_orphans = self.applied.read(State::has_any_orphans);
             let is_calm = !has_orphans && self.liveness.peers().iter().all(is_healthy);
             self.leadership.leading().filter(|_| is_calm).map(|leading| leading.term)
         };
@@ -279,6 +275,27 @@ impl DownDeclarations {
 
     /// Declares unreachable nodes down. Never returns.
     pub async fn run(self) {
+        tokio::join!(self.declare_overdue_nodes(), self.mark_absences());
+    }
+
+    /// Commits a barrier whenever a node becomes unreachable. If its machine has crashed, the barrier later
+    /// proves that it has lost nothing that the others lack, so that it can vote without hearing from all.
+    async fn mark_absences(&self) {
+        let mut marked = Vec::new();
+        loop {
+            self.leadership.until_elected().await;
+            sleep(self.timeouts.now().heartbeat_interval()).await;
+            let absent = self.liveness.peers().into_iter().filter(|peer| !peer.is_reachable);
+            let absent = Vec::from_iter(absent.map(|peer| peer.node));
+            if absent.iter().all(|node| marked.contains(node))
+                || (self.liveness.has_quorum() && self.proposals.as_leader(Command::Barrier).await.is_ok())
+            {
+                marked = absent;
+            }
+        }
+    }
+
+    async fn declare_overdue_nodes(&self) {
         loop {
             self.leadership.until_elected().await;
             sleep(self.timeouts.now().heartbeat_interval() / CHECKS_PER_HEARTBEAT).await;

@@ -290,8 +290,9 @@ impl Liveness {
         lease: Arc<ServiceLease>,
     ) -> io::Result<Self> {
         let mut table = Table::new(identity.id, identity.peers(), identity.timeouts.now());
-        let is_resumed = lease.owner().borrow().is_some();
+        let is_resumed = lease.runs();
         table.listening.has_tried_all_peers = is_resumed;
+        table.reached_quorum_at = is_resumed.then(LeaseInstant::now);
         let interim = Interim::new(identity.id, LeaseInstant::now());
         let round_trips = Series::<Histogram>::new_with_constructor(latencies);
         let shared = Arc::new(Shared {
@@ -525,8 +526,22 @@ impl Liveness {
             false => (owner.node, self.shared.interim().unendorsed_at(owner.node.0, now, timeouts)),
         };
         let as_of: BTreeMap<_, _> = up.iter().map(as_of).collect();
+        let awaits_lease = self.shared.lease.has_expired();
+        let may_return =
+            |node: &NodeId| !is_forced && self.shared.table().may_return(node.0, awaits_lease, now);
+        let returning = Vec::from_iter(as_of.keys().copied().filter(may_return));
         let mut detector = self.shared.detector(leading, timeouts);
+        // The deadline is in the future, because a node asks for its lease only after it has been heard.
+        returning.into_iter().for_each(|node| detector.give_time(node, now + timeouts.leader_lease()));
         detector.overdue(up, LeaseInstant::now(), timeouts.node_down_after(), |node| as_of[&node])
+    }
+
+    /// For how long every node that runs should have been back from the last outage. A peer's silence before
+    /// that time proves nothing.
+    #[must_use]
+    pub fn time_since_outage(&self) -> Duration {
+        let now = LeaseInstant::now();
+        self.shared.table().waits_for_others_until(now).map_or(Duration::MAX, |until| now.since(until))
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
@@ -569,7 +584,11 @@ impl Shared {
     fn round(self: &Arc<Self>) {
         self.ask_progress.send_replace(());
         let raft = self.raft();
-        if raft.is_some() && self.is_stuck() {
+        let is_stuck = raft.is_some() && self.is_stuck();
+        if is_stuck || self.is_left_behind.load(Ordering::Relaxed) {
+            self.end_futile_wait();
+        }
+        if is_stuck {
             return;
         }
         self.beat.send_replace(());
@@ -594,6 +613,15 @@ impl Shared {
                 info!("leader lease expired and a quorum would vote; starting a campaign");
                 raft.campaign();
             }
+        }
+    }
+
+    /// Ends an SMB service that waits for a lease which this node does not request, while the other nodes
+    /// have a quorum. They declare it down, and this node would not learn of that.
+    fn end_futile_wait(&self) {
+        let owner = *self.lease.owner().borrow();
+        if let Some(owner) = owner.filter(|_| self.lease.has_expired() && self.sees_quorum()) {
+            self.lease.self_fence(owner);
         }
     }
 
@@ -803,7 +831,7 @@ impl Shared {
         let is_leader = raft.as_ref().is_some_and(|raft| raft.leading().is_some());
         let has_quorum = self.has_quorum();
         let is_passive = raft.as_ref().is_none_or(|raft| !self.campaigns(&**raft));
-        let has_service = self.lease.runs();
+        let (has_service, awaits_lease) = (self.lease.runs(), self.lease.has_expired());
         let table = self.table();
         let is_recovering = raft.as_ref().is_none_or(|raft| !raft.state_is_intact());
         let votes =
@@ -827,6 +855,7 @@ impl Shared {
             stalled_probes: table.stalls.probes.iter().copied().collect(),
             has_failed_as_leader: table.has_failed_as_leader(),
             has_service,
+            awaits_lease,
         }
     }
 
@@ -841,6 +870,7 @@ impl Shared {
             let Some(peer) = table.peers.get_mut(&peer) else { return };
             let has_changed = peer.state.votes != state.votes;
             peer.state = state;
+            peer.state_at = Some(now);
             has_changed
         };
         if has_changed {

@@ -1,11 +1,11 @@
 //! The service lease: the time until which this node's SMB service may serve.
 //!
 //! The lease prevents split brain, in which two nodes serve the same open. A node extends its lease with each
-//! response from a leader that has a quorum. The node's SMB service ends when the lease expires. The leader
-//! declares a node down only after all leases of that node have expired. A lease is measured from the moment
-//! at which the node *sent* its request, which is before the leader received it. So a slow response leaves
-//! the node less of the lease, and never more. While no leader responds, a majority of the nodes can prolong
-//! a lease that has not expired yet.
+//! response from a leader that has a quorum. The node's SMB service pauses or ends when the lease expires.
+//! The leader declares a node down only after all leases of that node have expired. A lease is measured from
+//! the moment at which the node *sent* its request, which is before the leader received it. So a slow
+//! response leaves the node less of the lease, and never more. While no leader responds, a majority of the
+//! nodes can prolong a lease that has not expired yet. Only a leader renews a lease that has expired.
 //!
 //! The liveness thread ([`crate::liveness`]) extends the lease. No function in this module waits: locks are
 //! held for only a few instructions, and the shared-memory page from which `smbd` reads the lease is written
@@ -124,10 +124,21 @@ pub trait LeasePage: std::fmt::Debug + Send + 'static {
     fn extend(&self, until: LeaseInstant);
     /// The lease in the page, which may have expired. Returns `None` if no instance is bound.
     fn current(&self) -> Option<PublishedLease>;
+    /// How the processes wait for an expired lease.
+    fn waiting(&self) -> Waiting;
     /// Adds one to [`Self::self_fences`].
     fn count_self_fence(&self);
     /// How often an SMB service has lost its lease since the page was created.
     fn self_fences(&self) -> u64;
+}
+
+/// How the processes of the SMB service wait for an expired lease. With the default, they end at once.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Waiting {
+    /// The longest wait after the end of the lease.
+    pub max: Duration,
+    /// How soon a waiting process ends when its lease is revoked.
+    pub ends_within: Duration,
 }
 
 /// The lease in a [`LeasePage`], with everything that a restarted sidecar needs to resume it.
@@ -149,6 +160,7 @@ pub struct PublishedLease {
 pub struct ServiceLease {
     owner: watch::Sender<Option<Owner>>,
     until: watch::Sender<Option<LeaseInstant>>,
+    renewals: Counter,
     /// The most recent incarnation that the cluster declared down while this node was still trying to renew
     /// its lease.
     fenced: watch::Sender<Option<Owner>>,
@@ -157,6 +169,8 @@ pub struct ServiceLease {
     self_fences: Counter,
     /// The page from which the SMB service reads its lease. The value is `None` until there is a service.
     page: Mutex<Option<Page>>,
+    /// By when the waiting processes of an ended incarnation are killed.
+    waiting_ends_at: Mutex<Option<LeaseInstant>>,
     resumed: OnceLock<ResumeMarker>,
     pauses: Mutex<Pauses>,
 }
@@ -210,16 +224,12 @@ struct Page {
     writer: Box<dyn LeasePage>,
     /// The incarnation whose lease the page shows.
     bound: Option<Owner>,
-    /// Whether an extension arrived only after the lease had already expired. If so, the kernel has killed
-    /// the service's processes.
-    has_lapsed: bool,
 }
 
 impl Page {
     fn unbind(&mut self) {
         self.writer.unbind();
         self.bound = None;
-        self.has_lapsed = false;
     }
 }
 
@@ -240,7 +250,7 @@ impl ServiceLease {
         let lease = writer.current()?;
         let until = lease.until;
         let lives = is_running(lease.main_process, lease.main_process_started_at);
-        let is_lost = if until.left().is_zero() {
+        let is_lost = if (until + writer.waiting().max).left().is_zero() {
             warn!("the SMB service was fenced while no sidecar was running");
             true
         } else if lives && !resumed.may_continue(LeaseInstant::now()) {
@@ -257,10 +267,11 @@ impl ServiceLease {
         if is_lost || !lives {
             // Clear the lease in the page, so that the next start does not count the same self-fence again.
             writer.unbind();
+            self.note_end(&writer, Some(until));
             return None;
         }
         let owner = Owner { node, incarnation: lease.incarnation };
-        *self.page.lock() = Some(Page { writer: Box::new(writer), bound: Some(owner), has_lapsed: false });
+        *self.page.lock() = Some(Page { writer: Box::new(writer), bound: Some(owner) });
         self.until.send_replace(Some(until));
         self.owner.send_replace(Some(owner));
         info!(incarnation = %owner.incarnation, "resumed the lease of an SMB service that outlived the previous sidecar");
@@ -286,8 +297,8 @@ impl ServiceLease {
     /// Sets the page from which the SMB service reads its lease.
     pub fn show_in(&self, writer: impl LeasePage) {
         let mut page = self.page.lock();
-        let (bound, has_lapsed) = page.as_ref().map_or((None, false), |page| (page.bound, page.has_lapsed));
-        *page = Some(Page { writer: Box::new(writer), bound, has_lapsed });
+        let bound = page.as_ref().and_then(|page| page.bound);
+        *page = Some(Page { writer: Box::new(writer), bound });
     }
 
     /// Binds the shared page to `instance`, so that its processes may serve for as long as the lease of
@@ -357,15 +368,37 @@ impl ServiceLease {
             return None;
         }
         let until = self.until.send_replace(None);
-        let has_lapsed = page.as_ref().is_some_and(|page| page.has_lapsed);
-        if is_declared_down || has_lapsed || until.is_some_and(|until| until.left().is_zero()) {
+        if is_declared_down || until.is_some_and(|until| until.left().is_zero()) {
             self.pauses().end_pause(lease_clock_ns());
             self.count_self_fence(page.as_ref().map(|page| &*page.writer));
         }
         if let Some(page) = page.as_mut().filter(|page| page.bound == Some(owner)) {
             page.unbind();
+            self.note_end(&*page.writer, until);
         }
         until
+    }
+
+    /// Notes the revocation of a lease that lasted `until` then.
+    fn note_end(&self, page: &dyn LeasePage, until: Option<LeaseInstant>) {
+        let Waiting { max, ends_within } = page.waiting();
+        if let Some(until) = until.filter(|until| until.left() < ends_within / 4) {
+            *self.waiting_ends_at.lock() = Some((until + max).min(LeaseInstant::now() + ends_within));
+        }
+    }
+
+    /// Whether processes may be waiting for a lease that has expired or was revoked. They start nothing new,
+    /// but their earlier writes may still be on their way to the storage.
+    pub fn may_have_waiting_processes(&self) -> bool {
+        let expired = self.until.borrow().filter(|until| until.left().is_zero());
+        let wait_max = || self.page.lock().as_ref().map_or(Duration::ZERO, |page| page.writer.waiting().max);
+        let ends = [expired.map(|until| until + wait_max()), *self.waiting_ends_at.lock()];
+        ends.into_iter().flatten().any(|end| !end.left().is_zero())
+    }
+
+    /// Whether an incarnation has had a lease, and has not ended although that lease has expired.
+    pub fn has_expired(&self) -> bool {
+        self.until.borrow().is_some_and(|until| until.left().is_zero())
     }
 
     fn count_self_fence(&self, page: Option<&dyn LeasePage>) {
@@ -375,7 +408,7 @@ impl ServiceLease {
         }
     }
 
-    /// Ends an incarnation that the cluster has declared down. Its processes end at once.
+    /// Ends an incarnation that the cluster has declared down, or is about to. Its processes end at once.
     pub fn self_fence(&self, owner: Owner) {
         let is_current = *self.owner.borrow() == Some(owner);
         self.end_as(owner, true);
@@ -430,19 +463,23 @@ impl ServiceLease {
         if *self.owner.borrow() != Some(owner) {
             return;
         }
-        let has_lapsed = self.until.borrow().is_some_and(|until| until.left().is_zero());
         let is_later = self.until.send_if_modified(|until| {
             let is_later = Some(offered) > *until;
             if is_later {
                 *until = Some(offered);
+                self.renewals.inc();
                 self.pauses().renewed(lease_clock_ns(), offered.0);
             }
             is_later
         });
         if let Some(page) = page.as_mut().filter(|page| is_later && page.bound == Some(owner)) {
-            page.has_lapsed |= has_lapsed;
             page.writer.extend(offered);
         }
+    }
+
+    /// How often this sidecar has extended the lease of any incarnation.
+    pub fn renewals(&self) -> u64 {
+        self.renewals.get()
     }
 
     /// Subscribes to the current incarnation.
@@ -455,6 +492,29 @@ impl ServiceLease {
     #[must_use]
     pub fn until(&self) -> watch::Receiver<Option<LeaseInstant>> {
         self.until.subscribe()
+    }
+
+    /// Logs when the lease expires, and when it is renewed after that. Never returns.
+    pub async fn log_expiries(&self) {
+        let mut until = self.until();
+        loop {
+            let Some(end) = *until.borrow_and_update() else {
+                _ = until.changed().await;
+                continue;
+            };
+            tokio::time::sleep(end.left()).await;
+            let owner = *self.owner.borrow();
+            if self.has_expired() {
+                warn!("the service lease has expired; clients wait until this node reaches a quorum again");
+                _ = until.wait_for(|until| until.is_none_or(|until| !until.left().is_zero())).await;
+                if self.runs() && *self.owner.borrow() == owner {
+                    info!(
+                        after_ms = end.elapsed().as_millis(),
+                        "the service lease was renewed; clients go on"
+                    );
+                }
+            }
+        }
     }
 
     /// Calls `fence` for each incarnation that the cluster declares down. The incarnation's lease is over by

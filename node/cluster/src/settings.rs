@@ -174,6 +174,22 @@ impl Timeouts {
         Duration::from_millis(self.node_down_after_election.0)
     }
 
+    /// How long `smbd` waits for an expired service lease. The limit is below the 60 s for which Windows
+    /// waits for a response, and after which a recovery may continue without this node's entries.
+    #[must_use]
+    pub fn lease_wait_max(&self) -> Duration {
+        (15 * self.node_down_after()).min(Duration::from_secs(45))
+    }
+
+    /// How long a majority that has just formed again waits for the other nodes. The ports of a switch do not
+    /// all return at once.
+    #[must_use]
+    pub fn return_within(&self) -> Duration {
+        self.node_down_after()
+            + (2 * self.node_down_after()).min(Duration::from_secs(6))
+            + Duration::from_secs(2)
+    }
+
     /// A commit, a sync or a probe counts as stalled if it is pending for this long. A normal change of the
     /// leader takes less time.
     #[must_use]

@@ -18,7 +18,8 @@
 //!   that a quorum had synced;
 //! - a client never succeeds in reclaiming an open that has a stale cache or unsynced writes. This must hold
 //!   even if the cluster has lost log entries;
-//! - an open stays with the SMB server that granted it until that server's service lease expires;
+//! - an open stays with the SMB server that granted it for as long as that server has a service lease, also
+//!   if it has got an expired lease back;
 //! - nodes that have applied the same entries have the same state, and its invariants hold.
 //!
 //! If a node's files are damaged, the node must either detect the damage or be unaffected by it. A node that

@@ -217,7 +217,7 @@ impl Hooks {
     }
 
     /// Whether any hook is installed.
-    pub(crate) fn exist(&self) -> bool {
+    pub fn exist(&self) -> bool {
         !programs(&self.dir).is_empty()
     }
 

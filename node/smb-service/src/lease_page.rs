@@ -1,6 +1,8 @@
 //! Publishes the service lease in the page that the sidecar shares with the shim.
 
-use cluster::service_lease::{LeaseInstant, LeasePage, PublishedLease};
+use std::time::Duration;
+
+use cluster::service_lease::{LeaseInstant, LeasePage, PublishedLease, Waiting};
 use shim_protocol::{BoundService, LeaseWriter};
 use statedb::{Incarnation, Instance};
 
@@ -36,6 +38,11 @@ impl LeasePage for ShimPage {
         })
     }
 
+    fn waiting(&self) -> Waiting {
+        let shim_protocol::Waiting { lease_ns, max_ns, .. } = self.0.waiting();
+        Waiting { max: Duration::from_nanos(max_ns), ends_within: Duration::from_nanos(lease_ns) }
+    }
+
     fn count_self_fence(&self) {
         self.0.count_fence();
     }
@@ -47,8 +54,6 @@ impl LeasePage for ShimPage {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use cluster::service_lease::ServiceLease;
     use statedb::{NodeId, Owner};
 

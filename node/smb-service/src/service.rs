@@ -267,6 +267,14 @@ impl SmbService {
         opens.inspect_err(failed).ok()
     }
 
+    /// Tells `smbd` that the clock of some node is `behind` that of this node, and that none is further
+    /// behind.
+    pub fn note_slowest_clock(&self, behind: Duration) {
+        let behind_ns = i64::try_from(behind.as_nanos()).unwrap_or(i64::MAX);
+        let time_ns = shim_protocol::time_of_day_ns().saturating_sub(behind_ns);
+        self.registrar.key_filter.page().set_slowest_time_of_day(time_ns);
+    }
+
     /// Returns a message for each other `smbd` on this machine that serves protected files.
     pub fn strangers(&self) -> Vec<String> {
         self.strangers.get()

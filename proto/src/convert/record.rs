@@ -117,7 +117,7 @@ messages! {
     Remediation = pb::Remediation { changed_at, in_force, held_back, last_step, last_move, moved_for }
     FenceTarget = pb::FenceTarget { terms, sessions, machine }
     FencedMachine = pb::FencedMachine { host, address, tag }
-    FenceTerms = pb::FenceTerms { orders_writes, is_identified, is_stopped; grace = grace_ms }
+    FenceTerms = pb::FenceTerms { orders_writes, is_identified, is_stopped; grace = grace_ms, in_flight_max = in_flight_max_ms, watchdog = watchdog_ms }
     StorageSession = pb::StorageSession { id, cluster, boot, mount_point, is_shared, process, tag }
     TargetChange = pb::TargetChange { terms, machine, added, removed; node = node_id }
     InForce = pb::InForce { step, incarnation, probe, reason }

@@ -11,7 +11,7 @@
 //! # Timeouts
 //!
 //! A process is *bound* once it has a service lease. A bound process waits for the sidecar without a timeout,
-//! because the self-fence kills the process when the lease expires. For an unbound process:
+//! because the self-fence pauses or kills the process when the lease expires. For an unbound process:
 //!
 //! - A request times out after [`UNBOUND_WAIT_MAX_NS`].
 //! - After one timeout, further requests fail at once until the sidecar is back. Otherwise `smbd` would wait

@@ -52,8 +52,8 @@
 //! - The library refuses a client's request only before Samba has changed anything for that request
 //!   (`records::refuse`, `module::create_file`).
 //! - After an interposed libtdb call, `errno` has the value that libtdb left in it.
-//! - Once a process has a service lease (it is *bound*) and can serve a client, it never outlives that lease.
-//!   A kernel timer kills the process.
+//! - Once a process has a service lease (it is *bound*) and can serve a client, it never runs without that
+//!   lease. A kernel timer kills the process, unless it is paused.
 //! - A forked child never uses its parent's connection to the sidecar, or its parent's timer. If a child only
 //!   runs another program, this library gives it no timer, thread or connection of its own
 //!   (`self_fence::child`).

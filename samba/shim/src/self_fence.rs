@@ -1,13 +1,18 @@
-//! The self-fence, which ensures that no process of `smbd` outlives the service lease of its node.
+//! The self-fence, which ensures that no process of `smbd` serves without the service lease of its node.
 //!
 //! The sidecar writes two things into a page of memory that it shares with `smbd`: which instance of `smbd`
 //! may serve clients, and when that instance's service lease ends. Each process has a kernel timer that kills
 //! it with SIGKILL when the lease ends. In each process, a thread of this library (the self-fence thread)
 //! postpones the timer whenever the lease is extended.
 //!
+//! Shortly before the lease ends, that thread [pauses](pause) the process. Only a paused process may postpone
+//! its timer beyond the lease. It goes on if the same instance gets the lease back, and its client has then
+//! only seen a delay. `docs/internals/consensus.md` explains why that cannot give an open two owners.
+//!
 //! | event | what ends the process, and when |
 //! |---|---|
-//! | the lease is not extended: no quorum, or no sidecar | the timer, at the end of the lease |
+//! | the lease is not extended: no quorum, or no sidecar | the timer, after the longest wait |
+//! | a request to the storage has not ended | the timer, when the storage's fence no longer covers that request |
 //! | the process is stopped, or hangs | the timer, at the end of the lease |
 //! | the self-fence thread is starved of CPU time | the timer, at its last deadline; [`kills`] reports it |
 //! | the machine is suspended | the timer, on resume: the timer's clock includes the suspension |
@@ -58,6 +63,7 @@ pub(crate) mod exclusive;
 pub(crate) mod instance;
 pub(crate) mod kills;
 pub(crate) mod listener;
+pub(crate) mod pause;
 mod priority;
 
 use std::cell::UnsafeCell;
@@ -66,8 +72,8 @@ use std::mem::{self, MaybeUninit};
 use std::ptr;
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering};
 
-use shim_protocol::PageReader;
 use shim_protocol::page::{now_ns, on_own_clock};
+use shim_protocol::{PageReader, Waiting};
 
 use self::event::{Event, NS_PER_SEC, timespec};
 use self::exclusive::Exclusive;
@@ -89,6 +95,10 @@ const FIRST_CONTACT_TIMEOUT_NS: u64 = NS_PER_SEC;
 /// The self-fence thread checks at least this many times within the remaining service lease. This shortens
 /// the configured check interval if the lease is short.
 const CHECKS_IN_A_LEASE: u64 = 4;
+
+/// A process pauses when only this percentage of a full service lease is left. Its requests to the storage
+/// have that long to end.
+const PAUSE_AT_PERCENT: u64 = 25;
 
 /// The self-fence thread sleeps until only this percentage of a full service lease is left, and then
 /// postpones the kill timer. The time that is left is a reserve: the thread can be stalled for that long
@@ -157,7 +167,7 @@ pub(crate) fn begin(after_check: fn()) {
         return;
     }
     priority::raise();
-    let is_armed = create_timer().is_some_and(|timer| {
+    let is_armed = pause::begin().then(create_timer).flatten().is_some_and(|timer| {
         TIMER.store(timer, Ordering::Relaxed);
         // Set the kill timer now instead of leaving that to the new thread. A forked child is subject to its
         // parent's service lease, and must never run without a deadline.
@@ -203,7 +213,7 @@ pub(crate) fn is_passive() -> bool {
 /// only while that process serves no client, but with `smbd --interactive` it serves the client itself.
 pub(crate) fn before_tree_connect() {
     if listener::resign() && is_armed() {
-        follow_lease();
+        without_signals(follow_lease);
     }
 }
 
@@ -242,12 +252,11 @@ pub(crate) fn follow_page(path: &CStr) -> bool {
     })
 }
 
-/// Kills this process if it has lost its service lease. If the process has a valid lease, makes sure that the
-/// kill timer is set.
+/// Pauses or kills this process if it has lost its service lease. If the process has a valid lease, makes
+/// sure that the kill timer is set.
 pub(crate) fn check() {
     match lease_deadline_ns() {
-        Some(deadline_ns) if now_ns() >= deadline_ns => end_process(),
-        Some(_) if !is_bound() => drop(follow_lease()),
+        Some(deadline_ns) if now_ns() >= deadline_ns || !is_bound() => drop(without_signals(follow_lease)),
         None if is_bound() => end_process(),
         // There is nothing to do here, because the self-fence thread keeps the timer up to date.
         Some(_) | None => {}
@@ -270,8 +279,9 @@ pub(crate) fn end_process() -> ! {
     }
 }
 
-/// Sets the kill timer to the end of the service lease, or kills this process if it has lost the lease.
-/// Returns the remaining lease time in nanoseconds, or `None` if the process is not bound.
+/// Sets the kill timer, and pauses, resumes or kills this process, as its service lease requires. Returns how
+/// soon this is needed again, in nanoseconds, or `None` if the process is not bound. The main thread must
+/// block its signals during the call, or it could be paused while it holds the lock.
 fn follow_lease() -> Option<u64> {
     DEADLINE_NS.with(|set_to| {
         // Read the lease while the lock on `DEADLINE_NS` is held. If two threads get here at once, the one
@@ -281,18 +291,36 @@ fn follow_lease() -> Option<u64> {
             None if is_bound() => end_process(),
             None => return None,
         };
-        let left_ns = deadline_ns.saturating_sub(now_ns());
-        if left_ns == 0 {
+        let (now_ns, delay_ns) = (now_ns(), listener::timer_delay_ns());
+        let Waiting { lease_ns, max_ns, in_flight_max_ns } = page()?.waiting();
+        let margin_ns = lease_ns / 100 * PAUSE_AT_PERCENT;
+        let is_ending = max_ns > 0 && deadline_ns.saturating_sub(now_ns) < margin_ns;
+        // A new process has no timer yet. It has no client to keep, so it ends if the lease has expired.
+        let is_paused = is_ending && delay_ns == 0 && now_ns < *set_to && pause::pause();
+        let end_ns = deadline_ns.saturating_add(match is_paused {
+            true if pause::is_idle() => max_ns,
+            true => in_flight_max_ns,
+            false => delay_ns.min(max_ns),
+        });
+        if now_ns >= end_ns {
             end_process();
         }
-        let timer_ns = deadline_ns.saturating_add(listener::timer_delay_ns());
+        // The sidecar relies on the end of a waiting process within `lease_ns` after it has revoked the
+        // lease.
+        let timer_ns =
+            if is_paused { end_ns.min(now_ns + lease_ns) } else { deadline_ns.saturating_add(delay_ns) };
         if *set_to != timer_ns {
             set_timer(timer_ns);
+            // The timer of a paused process is no sign of starvation.
+            kills::note_deadline((!is_paused).then_some(timer_ns));
             *set_to = timer_ns;
+        }
+        if !is_paused {
+            pause::resume();
         }
         BOUND.store(true, Ordering::Relaxed);
         HAS_SERVED.store(true, Ordering::Relaxed);
-        Some(left_ns)
+        Some(if is_ending { margin_ns.min(end_ns - now_ns) } else { deadline_ns.saturating_sub(now_ns) })
     })
 }
 
@@ -368,7 +396,6 @@ fn set_timer(deadline_ns: u64) {
     unsafe {
         libc::timer_settime(TIMER.load(Ordering::Relaxed), libc::TIMER_ABSTIME, &time, ptr::null_mut())
     };
-    kills::note_deadline(Some(deadline_ns));
 }
 
 /// Returns the minimum time that the self-fence thread sleeps between two checks. `lease_ns` is the remaining

@@ -39,7 +39,8 @@ pub struct FencedMachine {
 /// When and how a node is fenced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Display)]
 #[display(
-    "grace={grace} orders_writes={orders_writes} is_identified={is_identified} is_stopped={is_stopped}"
+    "grace={grace} orders_writes={orders_writes} is_identified={is_identified} is_stopped={is_stopped} \
+     in_flight_max={in_flight_max} watchdog={watchdog}"
 )]
 pub struct FenceTerms {
     /// The grace period between declaring the node down and fencing it. A fence discards the node's buffered
@@ -54,6 +55,11 @@ pub struct FenceTerms {
     /// Whether the node's sidecar was stopped on purpose. If so, missing heartbeats do not mean that its
     /// mounts are dead.
     pub is_stopped: bool,
+    /// How long after the end of its lease a process of the node may wait with a write in flight.
+    pub in_flight_max: Millis,
+    /// The timeout of the node's watchdog, or 0 if it has none. This long after the node was declared down,
+    /// its writes have ended or its machine has been reset.
+    pub watchdog: Millis,
 }
 
 /// A session with CephFS.

@@ -22,6 +22,15 @@ use crate::state::{
 };
 
 impl State {
+    /// Whether there are disconnected opens that no SMB service holds.
+    #[must_use]
+    pub fn has_any_orphans(&self) -> bool {
+        let up = self.nodes().filter(|(node, _)| self.is_service_up(*node));
+        let kept =
+            up.map(|(node, record)| self.open_counts(Owner { node, incarnation: record.incarnation }).kept);
+        self.disconnected_len() > kept.sum()
+    }
+
     /// Returns each dead incarnation that still holds opens, with the number of opens that have yet to be
     /// orphaned.
     pub fn dead_incarnations(&self) -> impl Iterator<Item = (Owner, usize)> {

@@ -58,7 +58,7 @@ impl Detector {
 
     /// Extends a node's deadline to `overdue_at`. The deadline never moves backwards, because a lease that is
     /// already granted stays valid even if the timeouts are then shortened.
-    fn give_time(&mut self, node: NodeId, overdue_at: LeaseInstant) {
+    pub(super) fn give_time(&mut self, node: NodeId, overdue_at: LeaseInstant) {
         let known = self.overdue_at.entry(node).or_insert(overdue_at);
         *known = (*known).max(overdue_at);
     }
@@ -92,7 +92,8 @@ impl Detector {
         for (node, incarnation) in up {
             let owner = Owner { node, incarnation };
             let overdue_at = self.overdue_at.get(&owner.node).copied().unwrap_or(self.first_overdue_at);
-            if as_of(node) >= overdue_at.max(self.first_overdue_at) {
+            let is_decided = self.being_declared_down.get(&node) == Some(&owner);
+            if is_decided || as_of(node) >= overdue_at.max(self.first_overdue_at) {
                 self.being_declared_down.insert(owner.node, owner);
                 overdue.push(owner);
             }

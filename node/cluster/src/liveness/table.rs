@@ -74,6 +74,8 @@ pub(super) struct Peer {
     followed: Option<AcceptedHeartbeat>,
     /// What the peer said about itself in its last heartbeat.
     pub(super) state: PeerState,
+    /// When that heartbeat arrived.
+    pub(super) state_at: Option<LeaseInstant>,
     /// Why the peer refuses this node's heartbeats. The value is `None` if it accepts them.
     pub(super) refusal_reason: Option<String>,
 }
@@ -152,6 +154,11 @@ pub(super) struct Table {
     pub(super) voters: Voters,
     pub(super) peers: BTreeMap<u64, Peer>,
     pub(super) listening: Listening,
+    /// When the voters last became a quorum again after an outage. The start of this process counts as an
+    /// outage, unless its SMB service still has a lease.
+    pub(super) outage_ended_at: Option<LeaseInstant>,
+    /// When the reachable voters were last a quorum.
+    pub(super) reached_quorum_at: Option<LeaseInstant>,
     /// When this node or a reachable peer last had a quorum. If that has not happened yet, this is the time
     /// of the first check.
     pub(super) quorum_seen_at: Option<LeaseInstant>,
@@ -191,6 +198,8 @@ impl Table {
             voters: Voters::of(peers.keys().copied().chain([id])),
             peers,
             listening: Listening::default(),
+            outage_ended_at: None,
+            reached_quorum_at: None,
             quorum_seen_at: None,
             promise: None,
             term_min: None,
@@ -241,7 +250,30 @@ impl Table {
         let reaches = |node| self.peers.get(&node).map_or(node == self.id, |peer| self.hears(peer, now));
         let reaches_quorum = self.voters.is_quorum(reaches);
         self.listening.update(reaches_quorum, &silent, self.timeouts.node_down_after(), now);
+        if reaches_quorum {
+            let before = self.reached_quorum_at.replace(now);
+            if before.is_none_or(|before| now.since(before) > self.timeouts.node_down_after() / 2) {
+                self.outage_ended_at = Some(now);
+            }
+        }
         self.listening.has_tried_all_peers
+    }
+
+    /// Until when this node waits for the others after the last outage. An outage whose end has not been
+    /// noticed yet counts as ending `now`.
+    pub(super) fn waits_for_others_until(&self, now: LeaseInstant) -> Option<LeaseInstant> {
+        let is_over =
+            self.reached_quorum_at.is_some_and(|at| now.since(at) <= self.timeouts.node_down_after() / 2);
+        Some(if is_over { self.outage_ended_at? } else { now } + self.timeouts.return_within())
+    }
+
+    /// Whether the SMB service of `node` may still be on its way back from an outage, and so must not be
+    /// declared down. A node that has been back and fails again gets no such time.
+    pub(super) fn may_return(&self, node: u64, own_awaits_lease: bool, now: LeaseInstant) -> bool {
+        let Some(until) = self.waits_for_others_until(now).filter(|until| now < *until) else { return false };
+        let ended_at = until - self.timeouts.return_within();
+        let is_away = |peer: &Peer| peer.state.awaits_lease || peer.state_at < Some(ended_at);
+        self.peers.get(&node).map_or(own_awaits_lease, is_away)
     }
 
     /// Records this node's current Raft term. From now on, the node follows only leaders of this term or

@@ -55,6 +55,8 @@ pub(super) enum Opens {
 pub(super) struct Clients {
     clients: Vec<Client>,
     random: StdRng,
+    /// The SMB servers that wait for an expired lease. They keep their clients, but send them nothing.
+    waiting: Vec<Owner>,
     /// The counter from which requests get their numbers.
     next: u64,
     /// How many reclaims have succeeded.
@@ -297,6 +299,7 @@ impl Clients {
         Self {
             clients: (1..).zip(opens).map(client).collect(),
             random: StdRng::seed_from_u64(seed),
+            waiting: Vec::new(),
             next: 0,
             reclaimed: 0,
             stale_caches: 0,
@@ -314,13 +317,18 @@ impl Clients {
     ) -> Result<(), Violation> {
         let serving = processes.values().filter_map(|process| Some(process.serving(now_ms)?.owner));
         let serving: Vec<Owner> = serving.collect();
+        let attached =
+            Vec::from_iter(processes.values().filter_map(|process| Some(process.attached()?.owner)));
         for client in &mut self.clients {
-            if client.server.is_some_and(|server| !serving.contains(&server)) {
+            if client.server.is_some_and(|server| !attached.contains(&server)) {
                 client.disconnect();
             }
         }
+        self.waiting = attached.into_iter().filter(|server| !serving.contains(server)).collect();
         self.has_made_cache_stale = false;
-        for answer in processes.values().flat_map(|process| process.answers()) {
+        let is_waiting =
+            |process: &Process| process.attached().is_some() && process.serving(now_ms).is_none();
+        for answer in processes.values().filter(|it| !is_waiting(it)).flat_map(|process| process.answers()) {
             let is_asked =
                 |client: &&mut Client| client.asked.is_some_and(|asked| asked.number == answer.number);
             // Drop the response if no client is waiting for it, which happens after a lost connection.
@@ -409,7 +417,8 @@ impl Clients {
                 return Err(format!("{client:?} has lost a change of its lease or its locks: {open:?}"));
             }
             let is_moving = matches!(asked, Some(Action::Reclaim | Action::Disconnect));
-            if client.server.is_some() && !is_moving && open.connected_through() != client.server {
+            let is_served = client.server.is_some_and(|server| !self.waiting.contains(&server));
+            if is_served && !is_moving && open.connected_through() != client.server {
                 return Err(format!(
                     "the lease of its server lasts, but {client:?} has lost {:?}",
                     open.state
@@ -423,6 +432,6 @@ impl Clients {
     pub(super) fn are_settled(&self) -> bool {
         let is_settled =
             |client: &Client| client.asked.is_none() && (client.open.is_none() || client.server.is_some());
-        self.clients.iter().all(is_settled)
+        self.waiting.is_empty() && self.clients.iter().all(is_settled)
     }
 }

@@ -166,6 +166,11 @@ impl Process {
         self.machine.run(now_ms, || serving.filter(Serving::may_serve))
     }
 
+    /// The SMB server, if it serves or waits for its lease.
+    pub(super) fn attached(&self) -> Option<Serving> {
+        *self.shared.smb_server.serving.lock()
+    }
+
     /// Sends a request of a client to the SMB server.
     pub(super) fn ask(&self, ask: ClientRequest) {
         // If the server has ended, the request is dropped, as on a lost connection.

@@ -110,7 +110,7 @@ pub(super) async fn run(
     }
 }
 
-/// Serves until the lease is over.
+/// Serves while the lease is valid, and waits while it has expired, until the wait or the incarnation ends.
 async fn serve(
     raft: &Arc<RaftNode>,
     point: &AttachPoint,
@@ -122,17 +122,14 @@ async fn serve(
     // Each share has a mutex, so that its requests are handled one at a time.
     let mut shares: BTreeMap<ShareName, Arc<tokio::sync::Mutex<()>>> = BTreeMap::new();
     loop {
-        let until = serving.map(|serving| serving.until);
+        let waits = serving.is_some_and(|serving| !serving.may_serve());
+        let wait_max = if waits { raft.timeouts().now().lease_wait_max() } else { Duration::ZERO };
+        let until = serving.map(|serving| serving.until + wait_max);
         tokio::select! {
             biased;
-            () = sleep_until(until), if until.is_some() => return,
+            () = sleep_until(until), if until.is_some() => if waits { return },
             event = events.next() => {
                 let Some(Ok(AttachEvent { event: Some(event) })) = event else { return };
-                // Check the lease here too, because the timer may fire a millisecond late. Once the lease has
-                // expired, the clients have disconnected and the server must stop.
-                if serving.is_some_and(|serving| !serving.may_serve()) {
-                    return;
-                }
                 let owner = serving.map(|serving| serving.owner);
                 let (owner, until_ns) = match (event, owner) {
                     (Event::Attached(attached), _) => {
@@ -149,7 +146,7 @@ async fn serve(
                 serving = Some(Serving { owner, until: LeaseInstant::from_ns(until_ns) });
                 *shared.serving.lock() = serving;
             }
-            Some(request) = asked.recv() => {
+            Some(request) = asked.recv(), if !waits => {
                 // Drop the request if it is addressed to an incarnation of the server that is no longer
                 // attached. The client has lost its connection in that case.
                 let Ok(attached) = point.attached(request.server.incarnation.0) else { continue };

@@ -72,9 +72,13 @@ impl Clusterd {
         status.peers.iter().find_map(|peer| {
             let node = cluster.member(NodeId(peer.node_id))?.node;
             let grace = self.grace_for(state, status, node)?;
-            if Duration::from_millis(peer.silent_ms) > node_down_after + grace.silent {
+            // The expulsion would end an `smbd` that has waited through an outage of the network.
+            let counts =
+                if state.is_service_up(node) { self.replica.time_since_outage() } else { Duration::MAX };
+            let lasted = |ms| Duration::from_millis(ms).min(counts.saturating_add(node_down_after));
+            if lasted(peer.silent_ms) > node_down_after + grace.silent {
                 Some(Expulsion { node, reason: "it is unreachable" })
-            } else if Duration::from_millis(peer.behind_ms) > node_down_after + grace.behind {
+            } else if lasted(peer.behind_ms) > node_down_after + grace.behind {
                 Some(Expulsion { node, reason: "it does not apply changes" })
             } else {
                 None

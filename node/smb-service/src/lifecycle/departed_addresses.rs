@@ -58,6 +58,12 @@ pub(crate) async fn run(registrar: Arc<Registrar>) {
         let held_for = registrar.context.replica.timeouts().now().declaration_within();
         is_wanted = wanted_from.borrow_and_update().get(&node).is_some_and(|at| at.elapsed() < held_for);
         let Some(incarnation) = registrar.running() else { continue };
+        // A node without a lease removes its public addresses, and adds them again when it gets the lease
+        // back.
+        if !registrar.context.lease.runs() {
+            addresses.absent.values_mut().for_each(|since| *since = Instant::now());
+            continue;
+        }
         let gate = Arc::clone(&incarnation.gate);
         let stranded;
         (stranded, addresses) =

@@ -414,8 +414,8 @@ impl Registrar {
                 self.mark_ended(&before);
                 before.end_processes(lease_timeout).await;
             }
-            // Processes that an earlier run of this sidecar accepted may still be running. Wait for their
-            // lease to expire, which kills them.
+            // Processes that an earlier run of this sidecar accepted may still be running. They are killed
+            // within one lease after its revocation.
             _ if is_other_up => {
                 self.context.lease.unbind();
                 tokio::time::sleep(lease_timeout).await;

@@ -277,6 +277,10 @@ impl Consensus for Log {
         Arc::new(Members::of_file(1, &Vec::from_iter(nodes)))
     }
 
+    fn time_since_outage(&self) -> Duration {
+        Duration::MAX
+    }
+
     fn heard_leader_at(&self) -> Option<LeaseInstant> {
         self.has_quorum().then(LeaseInstant::now)
     }

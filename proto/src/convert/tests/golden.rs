@@ -270,6 +270,7 @@ pub(super) fn commands() -> Named<Command> {
             }),
         ),
         ("change-fence-target-with-tags", Command::ChangeFenceTarget(target_change_with_tags())),
+        ("change-fence-target-with-watchdog", Command::ChangeFenceTarget(target_change_with_watchdog())),
         ("clients-wait", Command::ClientsWait { owner: OWNER, wait: true }),
         ("storage-attach", change_storage(StorageChange::Attach { host: "files2".into() })),
         ("storage-release", change_storage(StorageChange::Release)),
@@ -501,12 +502,19 @@ fn target_change_with_tags() -> statedb::TargetChange {
     statedb::TargetChange { machine: Some(machine), added, ..statedb::TargetChange::of(NodeId(2)) }
 }
 
+fn target_change_with_watchdog() -> statedb::TargetChange {
+    let (in_flight_max, watchdog) = (statedb::Millis(10_000), statedb::Millis(20_000));
+    let terms = Some(statedb::FenceTerms { in_flight_max, watchdog, ..fence_target().terms });
+    statedb::TargetChange { terms, ..statedb::TargetChange::of(NodeId(2)) }
+}
+
 fn fence_target() -> statedb::FenceTarget {
     let terms = statedb::FenceTerms {
         grace: statedb::Millis(12_000),
         orders_writes: true,
         is_identified: true,
         is_stopped: true,
+        ..statedb::FenceTerms::default()
     };
     let session = statedb::StorageSession {
         id: 4305,

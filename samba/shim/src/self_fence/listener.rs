@@ -8,8 +8,8 @@
 //!   the listener's self-fence thread is blocked as well, and cannot postpone the kill timer. If the timer
 //!   fired then, all clients of a healthy node would lose their connections. So the listener's timer is set
 //!   to some time after the end of the service lease. That is safe because the listener has no file open, and
-//!   each child checks the lease before it serves its client. The self-fence thread still ends the listener
-//!   as soon as it sees that the lease has expired.
+//!   each child checks the lease before it serves its client. The listener is not paused, and
+//!   the self-fence thread ends it after the longest wait for an expired lease.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
