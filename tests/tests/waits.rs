@@ -1,7 +1,7 @@
 //! Counts the syncs and commits that a client has to wait for, and measures the activity of an idle cluster.
 //! `docs/internals/waits.md` explains each number.
 
-use harness::benchmark::{EverydayBenchmark, IdleDay, Workload};
+use harness::benchmark::{Cost, EverydayBenchmark, IdleDay, Workload};
 use node::cluster::config::Profile;
 
 use crate::prelude::*;
@@ -16,7 +16,7 @@ async fn start(sync_delay: Duration) -> EverydayBenchmark {
 /// Each array has the expected number of syncs for plain Samba, Samba with `sync always`, a `strict` share
 /// and a `relaxed` share. The first two are the controls.
 #[test(Samba, Ci)]
-async fn everyday_work_waits_for_a_fixed_number_of_syncs_even_while_a_node_is_down() {
+async fn everyday_work_waits_for_a_fixed_number_of_syncs() {
     // The delay is long enough for concurrent syncs to overlap on a busy machine.
     let mut benchmark = start(Duration::from_millis(30)).await;
     for nodes_down in 0..=1 {
@@ -30,8 +30,13 @@ async fn everyday_work_waits_for_a_fixed_number_of_syncs_even_while_a_node_is_do
             (Workload::Delete, [0, 0, 1, 0]),
             (Workload::Read, [0, 0, 0, 0]),
         ] {
-            let syncs = benchmark.run(workload, 1, 1, 1).await.unwrap().map(|cost| cost.syncs);
-            assert_eq!(syncs, expected.map(f64::from), "{workload}, nodes down: {nodes_down}");
+            let costs = benchmark.run(workload, 1, 1, 1).await.unwrap();
+            for (Cost { syncs, commits, .. }, least) in costs.into_iter().zip(expected.map(f64::from)) {
+                // With a node down, a commit waits for the sync of the log that is under way, and for its
+                // own.
+                let most = least + f64::from(nodes_down) * 2.0 * commits;
+                assert!((least..=most).contains(&syncs), "{workload}, nodes down: {nodes_down}: {syncs}");
+            }
         }
     }
 }

@@ -43,6 +43,7 @@ mod clock;
 mod convert;
 mod forwarder;
 pub(crate) mod leadership;
+mod link;
 mod log_storage;
 pub(crate) mod logged_membership;
 mod message_checks;

@@ -66,6 +66,8 @@ pub(crate) enum Flaw {
     /// Nodes do not reserve terms on disk before using them, so a node whose machine has crashed can vote
     /// twice in the same term.
     VotesAgain,
+    /// A recovering node waits for no other peer once one peer has applied any entry that the node lacks.
+    TrustsAnyAppliedEntry,
     /// A node acknowledges entries before syncing them, even if it is the only voter. Such early
     /// acknowledgements are safe only while all nodes are voters.
     SoleVoterAcknowledgesEarly,
@@ -427,6 +429,13 @@ impl Cluster {
         if !(is_needed || self.recovery == Recovery::ByReports) || reports.from.contains(from) {
             return None;
         }
+        // Of the model's entries, only a membership is always synced.
+        let log = state.nodes[from].log;
+        let known = |term: usize| log.common(&state.sent[term]).min(state.committed[term]);
+        let applied = log.first((0..TERMS).map(known).max().unwrap_or_default());
+        let synced =
+            if self.has(Flaw::TrustsAnyAppliedEntry) { applied.len() } else { applied.membership_len() };
+        reports.synced = reports.synced.max(applied.first(synced).last());
         let node = &mut state.nodes[from];
         node.synced = node.log.len();
         reports.from = reports.from.with(from);
@@ -480,8 +489,13 @@ impl Cluster {
         let mut decide = |from: Nodes| {
             // In the sidecar, a recovering node keeps waiting if a peer reports that it is the leader. The
             // model always reports `leads: false`, and so covers more histories.
-            let report =
-                Response::Report { start: 0, last: reports.newest_log, leads: false, needs_leader: false };
+            let report = Response::Report {
+                start: 0,
+                last: reports.newest_log,
+                synced: reports.synced,
+                leads: false,
+                needs_leader: false,
+            };
             let ignored = self.others(at).find(|peer| !from.contains(*peer));
             let ignored = ignored.filter(|_| self.has(Flaw::ContinuesWithoutOneNode));
             let known = if self.has(Flaw::AsksFormerMembers) { node.log.first(1) } else { node.log };

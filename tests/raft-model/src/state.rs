@@ -219,6 +219,8 @@ pub(crate) struct Reports {
     pub(crate) remembering: usize,
     /// The id of the newest entry in any of the reported logs or in the recovering node's own log.
     pub(crate) newest_log: Option<LogId>,
+    /// The newest committed entry in the reported logs that no node acknowledges before it has synced it.
+    pub(crate) synced: Option<LogId>,
     /// The report with the highest term. Only reports from nodes that have lost no data are considered.
     pub(crate) newest: PeerReport,
 }

@@ -130,6 +130,7 @@ fn the_model_checker_finds_every_planted_flaw() {
         (Flaw::AsksDuringElections, ByReports, ONE_CRASH),
         (Flaw::ContinuesWithoutOneNode, ByCommit, TWO_CRASHES),
         (Flaw::VotesAgain, ByCommit, TWO_CRASHES),
+        (Flaw::TrustsAnyAppliedEntry, ByCommit, TWO_CRASHES),
         (Flaw::SoleVoterAcknowledgesEarly, ByCommit, SHUTDOWN),
         (Flaw::SkipsJointConsensus, ByCommit, SHUTDOWN),
         (Flaw::ForgetsMembership, ByCommit, SHUTDOWN),

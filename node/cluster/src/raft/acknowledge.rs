@@ -3,11 +3,12 @@
 //! A durable open has to survive the loss of its node, but need not survive the loss of a whole quorum. So
 //! this node acknowledges the log entry for an SMB server's request as soon as the entry is in this machine's
 //! memory ([`statedb::store::tail`]). It syncs the entry shortly afterwards. Clients therefore rarely wait
-//! for a disk, even while a node is down.
+//! for a disk.
 //!
 //! In each of the following cases, an entry must be synced to disk before it is acknowledged:
 //!
 //! - if this node has no quorum, because it may then be the only node that still has the newest entries.
+//! - if a node is unreachable, except during a failover, so that a crash need not wait for that node.
 //! - if not all nodes are voters, because one machine may then be the whole quorum.
 //! - if there are persistent opens, which have to survive the loss of all nodes.
 //! - if it is neither a request of an SMB server nor a canary. Such entries are rare, and some must never be

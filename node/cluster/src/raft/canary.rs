@@ -7,7 +7,8 @@
 //!   canary is padded on the network, but takes only a few bytes in the log. The node measures how long the
 //!   canary takes to sync to disk, as it does for any entry;
 //! - sends a padded message, a *probe*, to each peer. This tests the links between followers, which carry no
-//!   entries until one of the two followers becomes the leader.
+//!   entries until one of the two followers becomes the leader;
+//! - checks that it can make a new connection to each peer ([`Link`](super::link::Link)).
 //!
 //! A canary, sync or probe that is still pending after `stalled_after` is reported in the node's `Stalls`.
 //! While the cluster is idle, canaries are not padded, and probes and syncs are rare (`activity.rs`).
@@ -61,6 +62,8 @@ pub struct Canaries {
     applied_at: Mutex<Option<Instant>>,
     /// For each peer, tracks how long the current probe has been waiting for its response.
     probes: Mutex<BTreeMap<u64, Pending>>,
+    /// For each reachable peer to which no new connection can be made, since when, and why.
+    unconnectable: Mutex<BTreeMap<u64, (Instant, String)>>,
 }
 
 impl Canaries {
@@ -76,6 +79,7 @@ impl Canaries {
             commit: Pending::default(),
             applied_at: Mutex::default(),
             probes: Mutex::default(),
+            unconnectable: Mutex::default(),
         }
     }
 
@@ -87,7 +91,10 @@ impl Canaries {
 
     /// Sends canaries and probes. Never returns.
     pub async fn run(self: Arc<Self>) {
-        let probes = self.identity.members.for_each_peer(|peer, _| self.probe(peer));
+        let this = &*self;
+        let probes = self.identity.members.for_each_peer(|peer, _| async move {
+            future::join(this.probe(peer), this.keep_spares(peer)).await;
+        });
         future::join3(self.commit_canaries(), probes, self.note_late_checks()).await;
     }
 
@@ -150,6 +157,22 @@ impl Canaries {
         }
     }
 
+    async fn keep_spares(&self, peer: u64) {
+        loop {
+            let began_at = Instant::now();
+            let failure = match self.peers.link(peer) {
+                Ok(link) if self.is_reachable(peer) => link.renew_spares().await.err(),
+                _ => None,
+            };
+            {
+                let mut unconnectable = self.unconnectable.lock();
+                let since = unconnectable.remove(&peer).map_or(began_at, |(since, _)| since);
+                unconnectable.extend(failure.map(|error| (peer, (since, chain(&error).to_string()))));
+            }
+            sleep(INTERVAL).await;
+        }
+    }
+
     fn is_reachable(&self, peer: u64) -> bool {
         self.liveness.peers().iter().any(|status| status.node.0 == peer && status.is_reachable)
     }
@@ -160,7 +183,8 @@ impl Canaries {
         pending: &Pending,
         unanswered: &mut Option<Operation>,
     ) -> Result<Infallible, PeerStreamError> {
-        let mut probes = self.peers.open_probes(peer).await?;
+        // Probes have a stream of their own, because a lost probe would delay all messages behind it.
+        let mut probes = self.peers.link(peer)?.connect::<pb::Probe>(pb::PeerStream::Probes).await?;
         loop {
             probes.send(pb::Probe { padding: peer_stream::padding() }).await?;
             probes.next().await.ok_or(PeerStreamError::Closed)??;
@@ -212,7 +236,7 @@ impl Canaries {
         }
     }
 
-    /// One warning for each running peer that this node's probes do not reach.
+    /// One warning for each running peer that this node's probes or new connections do not reach.
     #[must_use]
     pub(super) fn broken_links(&self) -> Vec<String> {
         let stalled = self.stalls().probes;
@@ -225,7 +249,17 @@ impl Canaries {
                 "its full-size packets do not reach node {peer}, so these two cannot go on without the others: check that the firewall admits the sidecar's port, then the MTU"
             )
         };
-        broken.map(|peer| sentence(peer.node)).collect()
+        let stalled_after = self.identity.timeouts.now().stalled_after();
+        let unconnectable = self.unconnectable.lock().clone().into_iter();
+        let refused = unconnectable.filter(|(peer, (since, _))| {
+            since.elapsed() >= stalled_after && !stalled.contains(peer) && self.is_reachable(*peer)
+        });
+        let refused = refused.map(|(peer, (_, why))| {
+            format!(
+                "it cannot make a new connection to node {peer} ({why}), so these two depend on their old ones: check that the firewall admits the sidecar's port"
+            )
+        });
+        broken.map(|peer| sentence(peer.node)).chain(refused).collect()
     }
 
     pub(super) fn register_metrics(&self, registry: &mut Registry) {

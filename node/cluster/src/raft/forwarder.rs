@@ -1,7 +1,7 @@
 //! Forwards proposals from a follower to the leader over a peer stream.
 
 use std::collections::HashMap;
-use std::time::Duration;
+use std::sync::Arc;
 
 use futures::{SinkExt, StreamExt};
 use parking_lot::Mutex;
@@ -12,8 +12,8 @@ use support::tasks;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{debug, warn};
 
-use crate::net::peer_stream::{self, PeerStream, PeerStreamError};
-use crate::net::transport::Transport;
+use super::link::Link;
+use crate::net::peer_stream::{PeerStream, PeerStreamError};
 
 /// How many proposals may wait to be sent. Further callers get backpressure.
 const QUEUE_LEN: usize = 256;
@@ -53,14 +53,9 @@ struct Proposal {
 
 impl Forwarder {
     /// Starts the task that owns the peer stream. The task ends when the last `Forwarder` is dropped.
-    pub(super) fn start(
-        transport: Transport,
-        address: String,
-        hello: impl Fn() -> pb::Hello + Send + 'static,
-        timeout: Duration,
-    ) -> Self {
+    pub(super) fn start(link: Arc<Link>) -> Self {
         let (queue, proposals) = mpsc::channel(QUEUE_LEN);
-        tasks::spawn("forward-proposals", forward(transport, address, hello, timeout, proposals));
+        tasks::spawn("forward-proposals", forward(link, proposals));
         Self { queue }
     }
 
@@ -76,15 +71,10 @@ impl Forwarder {
     }
 }
 
-async fn forward(
-    transport: Transport,
-    address: String,
-    hello: impl Fn() -> pb::Hello,
-    timeout: Duration,
-    mut proposals: mpsc::Receiver<Proposal>,
-) {
+async fn forward(link: Arc<Link>, mut proposals: mpsc::Receiver<Proposal>) {
+    let address = &link.address;
     while let Some(first) = proposals.recv().await {
-        match peer_stream::open(&transport, &address, hello(), timeout).await {
+        match link.open(pb::PeerStream::Proposals).await {
             Ok(peer_stream) => {
                 let Err(error) = carry(peer_stream, first, &mut proposals).await else { return };
                 if !error.is_disconnect() {

@@ -1,8 +1,9 @@
 //! Connections from this node to its peers.
 //!
 //! Entries and proposals use peer streams (`peer_stream`), snapshots and other messages use gRPC. Each peer
-//! has several connections, so that a snapshot or many entries do not delay urgent messages. A connection is
-//! opened when it is needed, and again after it has failed.
+//! has several connections, so that a snapshot or many entries do not delay urgent messages. The connections
+//! that an election and a new leader need are open in advance: votes share theirs with the regular reports,
+//! and [`Link`] keeps spare streams. Any other is opened when it is needed.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -40,6 +41,7 @@ use super::activity::Activity;
 use super::bounds::Known;
 use super::convert;
 use super::forwarder::Forwarder;
+use super::link::Link;
 use super::replication_stream::ReplicationStream;
 use super::retention::Retention;
 use super::state_machine::{AppliedState, SnapshotState};
@@ -47,7 +49,7 @@ use super::types::{LogId, Node, TypeConfig, Vote};
 use crate::history::ReplicatedHistory;
 use crate::identity::Identity;
 use crate::liveness::Liveness;
-use crate::net::peer_stream::{self, MESSAGE_LEN_MAX, PeerStream, PeerStreamError};
+use crate::net::peer_stream::{MESSAGE_LEN_MAX, PeerStreamError};
 use crate::net::transport::Transport;
 use crate::os;
 
@@ -85,7 +87,7 @@ struct Shared {
 
 #[derive(Debug)]
 struct Connections {
-    address: String,
+    link: Arc<Link>,
     bulk: Channel,
     control: Channel,
     forwarder: Forwarder,
@@ -193,16 +195,18 @@ impl Peers {
         let Shared { transport, envelopes, connections, runtime, silence_max, .. } = &*self.shared;
         let members = envelopes.identity.members.now();
         let mut connections = connections.lock();
-        connections.retain(|id, known| members.get(*id).is_some_and(|node| node.address == known.address));
+        connections
+            .retain(|id, known| members.get(*id).is_some_and(|node| node.address == known.link.address));
         if !connections.contains_key(&peer) && peer != envelopes.identity.id {
             let _runtime = runtime.enter();
             let address = members.get(peer)?.address.clone();
             let envelopes = envelopes.clone();
             let bulk = self.channel(peer, &address)?;
             let control = self.channel(peer, &address)?;
-            let hello = move || hello(envelopes.to(peer), pb::PeerStream::Proposals);
-            let forwarder = Forwarder::start(transport.clone(), address.clone(), hello, *silence_max);
-            connections.insert(peer, Arc::new(Connections { address, bulk, control, forwarder }));
+            let link =
+                Arc::new(Link::new(transport.clone(), address, move || envelopes.to(peer), *silence_max));
+            let forwarder = Forwarder::start(Arc::clone(&link));
+            connections.insert(peer, Arc::new(Connections { link, bulk, control, forwarder }));
         }
         connections.get(&peer).cloned()
     }
@@ -256,20 +260,9 @@ impl Peers {
         Some(self.connections(peer)?.forwarder.clone())
     }
 
-    /// Opens a dedicated stream for probing the link to a peer. Probes do not share a stream with other
-    /// traffic, because a lost probe would delay all messages behind it.
-    pub(super) async fn open_probes(&self, peer: u64) -> Result<PeerStream<pb::Probe>, PeerStreamError> {
-        self.open(peer, pb::PeerStream::Probes).await
-    }
-
-    async fn open<In: Message + Default>(
-        &self,
-        peer: u64,
-        purpose: pb::PeerStream,
-    ) -> Result<PeerStream<In>, PeerStreamError> {
-        let Shared { transport, envelopes, silence_max, .. } = &*self.shared;
-        let known = self.connections(peer).ok_or(PeerStreamError::Closed)?;
-        peer_stream::open(transport, &known.address, hello(envelopes.to(peer), purpose), *silence_max).await
+    /// Opens the peer streams to a peer. Fails for a node that is not a peer.
+    pub(super) fn link(&self, peer: u64) -> Result<Arc<Link>, PeerStreamError> {
+        Ok(Arc::clone(&self.connections(peer).ok_or(PeerStreamError::Closed)?.link))
     }
 
     /// A client for large messages. Returns `None` for a node that is not a peer.
@@ -309,10 +302,6 @@ impl Peers {
             is_reached: true,
         }
     }
-}
-
-fn hello(envelope: pb::Envelope, peer_stream: pb::PeerStream) -> pb::Hello {
-    pb::Hello { envelope: Some(envelope), peer_stream: peer_stream.into() }
 }
 
 fn endpoint(address: &str, silence_max: Duration) -> Result<Endpoint, tonic::transport::Error> {
@@ -358,7 +347,8 @@ impl PeerConnection {
 
     /// Whether the peer is reachable and accepts entries. A peer refuses entries while it is being rebuilt.
     async fn takes_entries(&self) -> bool {
-        self.peers.open::<pb::AppendResponse>(self.target, pb::PeerStream::Entries).await.is_ok()
+        let Ok(link) = self.peers.link(self.target) else { return false };
+        link.connect::<pb::AppendResponse>(pb::PeerStream::Entries).await.is_ok()
     }
 }
 
@@ -447,12 +437,8 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             let target = self.target;
             let term = first.vote.leader_id.term;
             let input = futures::stream::iter([first]).chain(input);
-            let hello = hello(self.peers.shared.envelopes.to(target), pb::PeerStream::Entries);
-            let address = self.peers.connections(target).ok_or_else(no_peer)?.address.clone();
-            let transport = self.peers.shared.transport.clone();
-            let timeout = self.silence_max;
-            let connect =
-                move || async move { peer_stream::open(&transport, &address, hello, timeout).await };
+            let link = self.peers.link(target).map_err(|_| no_peer())?;
+            let connect = move || async move { link.open(pb::PeerStream::Entries).await };
             let results = self.peer_stream.append(connect, input, self.peers.activity().clone()).await;
             note(target, &mut self.is_reached, &results);
             let results = results.map_err(back_off)?;
@@ -477,7 +463,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let mut peer = self.peer()?;
+        let mut peer = self.peers.control(self.target).ok_or_else(no_peer)?;
         // Do not ask for votes while the previous leader's lease is valid. Incoming vote requests are checked
         // for this in the gRPC server, but a candidate's vote for itself never passes through that server.
         if !self.peers.shared.liveness.may_vote(rpc.vote.leader_id.term) {
@@ -631,6 +617,7 @@ mod tests {
     use super::super::tests::{Cluster, TIMING, free_endpoint, identity_among};
     use super::super::types::StoredMembership;
     use super::*;
+    use crate::net::peer_stream;
     use crate::service_lease::ServiceLease;
 
     /// Builds the `Peers` of node 1, given the ids and addresses of the other nodes.

@@ -99,6 +99,17 @@ impl PeerClient {
         Ok(response.into_inner().certificate)
     }
 
+    /// Asks a peer for its copy of the certificate authority. Returns `None` if it does not respond in time.
+    pub async fn copy_authority(
+        &self,
+        peer: NodeId,
+        key_proof: Vec<u8>,
+    ) -> Option<pb::CopyAuthorityResponse> {
+        let mut peer = self.peers.bulk(peer.0)?;
+        let request = pb::CopyAuthorityRequest { envelope: Some(peer.envelope), key_proof };
+        Some(network::within(RENEWAL_TIMEOUT, peer.client.copy_authority(request)).await.ok()?.into_inner())
+    }
+
     /// Requests a peer's status report. Returns `None` if the peer does not respond in time. `facts_version`
     /// tells the peer which version of the report's `facts` this node already has. `key_proof` proves that
     /// this node has the file servers' key. Without that proof, the peer omits user accounts from the report.

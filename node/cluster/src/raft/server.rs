@@ -41,6 +41,13 @@ pub trait PeerRequestHandler: Send + Sync + 'static {
         serial: Vec<u8>,
     ) -> impl Future<Output = anyhow::Result<Option<String>>> + Send;
 
+    /// Returns the files of the certificate authority, if `key_proof` shows that `to` is a file server.
+    fn copy_authority(
+        &self,
+        to: NodeId,
+        key_proof: Vec<u8>,
+    ) -> impl Future<Output = pb::CopyAuthorityResponse> + Send;
+
     /// Remembers which clients are connected to the SMB service of another node.
     fn remember_clients(
         &self,
@@ -69,6 +76,10 @@ impl PeerRequestHandler for NoPeerRequests {
 
     async fn renew_certificate(&self, _: NodeId, _: Vec<u8>) -> anyhow::Result<Option<String>> {
         Ok(None)
+    }
+
+    async fn copy_authority(&self, _: NodeId, _: Vec<u8>) -> pb::CopyAuthorityResponse {
+        pb::CopyAuthorityResponse::default()
     }
 
     async fn remember_clients(&self, _: NodeId, _: Vec<pb::ConnectedClients>) -> Result<(), WireError> {
@@ -182,6 +193,14 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
         let signed = self.handler.renew_certificate(NodeId(from), request.serial).await;
         let certificate = signed.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
         Ok(Response::new(pb::RenewCertificateResponse { certificate }))
+    }
+
+    async fn copy_authority(
+        &self,
+        request: Request<pb::CopyAuthorityRequest>,
+    ) -> RpcResult<pb::CopyAuthorityResponse> {
+        let (from, request) = self.admit(request, |message| message.envelope)?;
+        Ok(Response::new(self.handler.copy_authority(NodeId(from), request.key_proof).await))
     }
 
     async fn list_clients(

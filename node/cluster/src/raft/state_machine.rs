@@ -125,6 +125,7 @@ pub struct AppliedState {
     /// For each node, the incarnation (run) of its SMB service that is up, if any. The map is kept outside
     /// `machine`, so that the liveness thread never waits for the lock of the state.
     up: Mutex<BTreeMap<NodeId, Incarnation>>,
+    newest_synced: Mutex<Option<statedb::LogId>>,
     published: broadcast::Sender<Arc<StateChange>>,
     events: Arc<EventRing>,
     observers: Vec<Arc<dyn Observer>>,
@@ -216,6 +217,11 @@ impl AppliedState {
         while matches!(self.machine.try_write(), Err(TryLockError::WouldBlock)) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// The newest entry that this process has applied, and that no node acknowledges before it has synced it.
+    pub(super) fn newest_synced(&self) -> Option<statedb::LogId> {
+        *self.newest_synced.lock()
     }
 
     /// Whether an incarnation is up.
@@ -315,6 +321,7 @@ impl StateMachine {
             machine: RwLock::new(machine),
             applied: watch::Sender::new(applied),
             up,
+            newest_synced: Mutex::default(),
             published: broadcast::Sender::new(STATE_CHANGES_MAX),
             events,
             observers,
@@ -428,6 +435,9 @@ impl StateMachine {
     fn apply_entry(&self, machine: &mut Machine, entry: Entry, effects: &mut Effects) -> Option<Outcome> {
         let log_id = state_log_id(&entry.log_id);
         let is_synced = acknowledge::always_waits_for_disk(&entry.payload);
+        if is_synced {
+            *self.shared.newest_synced.lock() = Some(log_id);
+        }
         let outcome = match entry.payload {
             Payload::Blank => {
                 machine.state.skip(log_id);

@@ -71,7 +71,11 @@ impl fmt::Display for RecoveryStatus {
                     |nodes: &[NodeId]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
                 f.write_str("waiting for its peers")?;
                 if !silent.is_empty() {
-                    write!(f, "; unreachable: {}", list(silent))?;
+                    write!(
+                        f,
+                        "; unreachable: {} (may have newer state: start it, or see `holdfast quorum force`)",
+                        list(silent)
+                    )?;
                 }
                 if !recovering.is_empty() {
                     write!(f, "; also non-voting: {}", list(recovering))?;

@@ -13,7 +13,7 @@ use crate::liveness::Liveness;
 use crate::raft::base::Base;
 use crate::raft::leadership::Leadership;
 use crate::raft::propose::Proposals;
-use crate::raft::state_machine::Raft;
+use crate::raft::state_machine::{AppliedState, Raft};
 use crate::raft::store::Store;
 use crate::raft::types::Vote;
 use crate::raft::voting::Voting;
@@ -23,6 +23,7 @@ use crate::raft::watched::Watched;
 pub(in crate::raft) struct Confirmations {
     openraft: Raft,
     watched: Watched,
+    applied: Arc<AppliedState>,
     store: Arc<Store>,
     voting: Arc<Voting>,
     liveness: Arc<Liveness>,
@@ -35,6 +36,7 @@ impl Confirmations {
         Self {
             openraft: base.openraft.clone(),
             watched: base.watched.clone(),
+            applied: Arc::clone(&base.applied),
             store: Arc::clone(&base.store),
             voting: Arc::clone(&base.voting),
             liveness: Arc::clone(&base.liveness),
@@ -65,8 +67,10 @@ impl Confirmations {
             let voted = cast_vote(&self.openraft, Vote::new(term, peer), self.store.last_position()).await;
             voted.map_err(|error| Status::unavailable(error.to_string()))?;
         }
-        let committed =
-            if is_recovering { None } else { self.proposals.as_leader(Command::Barrier).await.ok() };
+        // Without a quorum the proposal would only time out, and so make this node look unreachable.
+        let may_commit = !is_recovering && self.liveness.has_quorum();
+        let committed = if may_commit { self.proposals.as_leader(Command::Barrier).await.ok() } else { None };
+        let synced = self.applied.newest_synced();
         let last = self.store.last_position();
         if committed.is_none() {
             // Sync the log before reporting `last` as our newest entry. The peer will refuse candidates that
@@ -77,6 +81,7 @@ impl Confirmations {
             is_recovering,
             committed: committed.map(|(log_id, _)| log_id.into()),
             last: last.map(Into::into),
+            synced: synced.map(Into::into),
             start: self.voting.store().start().into(),
             leads: self.leadership.leading().is_some() && self.liveness.has_quorum(),
             needs_leader: self.voting.store().forgotten() == LostState::Everything,

@@ -1,4 +1,4 @@
-//! Switches on early acknowledgement while there is a quorum, so that log entries are acknowledged before
+//! Switches on early acknowledgement while all nodes work, so that log entries are acknowledged before
 //! they are synced. A flag on disk records that early acknowledgement is on. After a crash, that flag tells
 //! the node that it may have lost entries.
 
@@ -6,11 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use statedb::store::StoreError;
+use statedb::{Owner, State};
 use tracing::{debug, warn};
 
 use crate::liveness::Liveness;
 use crate::raft::base::Base;
 use crate::raft::logged_membership::LoggedMembership;
+use crate::raft::state_machine::AppliedState;
 use crate::raft::store::Store;
 use crate::raft::voting::Voting;
 
@@ -24,6 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Decides whether this node acknowledges entries before it has synced them.
 pub(in crate::raft) struct EarlyAcknowledgement {
     store: Arc<Store>,
+    applied: Arc<AppliedState>,
     voting: Arc<Voting>,
     liveness: Arc<Liveness>,
     membership: LoggedMembership,
@@ -33,6 +36,7 @@ impl EarlyAcknowledgement {
     pub(in crate::raft) fn new(base: &Base) -> Self {
         Self {
             store: Arc::clone(&base.store),
+            applied: Arc::clone(&base.applied),
             voting: Arc::clone(&base.voting),
             liveness: Arc::clone(&base.liveness),
             membership: base.membership.clone(),
@@ -82,6 +86,23 @@ impl EarlyAcknowledgement {
             && self.membership.all_nodes_vote()
             && !self.liveness.peers().is_empty()
             && self.liveness.has_quorum()
+            && !self.lacks_a_node()
+    }
+
+    /// Whether a node is unreachable, and no failover is under way. A crash of this machine would then stop
+    /// the cluster, because only the absent node could tell whether it has entries that this one has lost.
+    /// During a failover that risk is accepted, because its clients must not wait for a disk with each
+    /// reclaim.
+    fn lacks_a_node(&self) -> bool {
+        let absent = Vec::from_iter(self.liveness.peers().into_iter().filter(|peer| !peer.is_reachable));
+        let has_failover = |state: &State| {
+            let owner = |node| Some(Owner { node, incarnation: state.node(node)?.incarnation });
+            let mut owners = absent.iter().filter_map(|peer| owner(peer.node));
+            state.has_any_orphans()
+                || state.has_opens_of_dead()
+                || owners.any(|it| !state.open_counts(it).is_empty())
+        };
+        !absent.is_empty() && !self.applied.read(has_failover)
     }
 
     /// Turns early acknowledgement off, syncs the log, and then clears the flag on disk.

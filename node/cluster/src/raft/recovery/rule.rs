@@ -27,6 +27,11 @@
 //! - If *e* is committed later, then the leader that commits *e* is still running, and did not restart
 //!   between the two rounds. That leader had *e* before the recovering node did, so it reports *e*.
 //!
+//! The other peers need not answer if one peer has applied an entry that every node syncs before it
+//! acknowledges it, and the node's log lacks that entry. The node has then acknowledged neither that entry
+//! nor any that follows it. So every *e* precedes that entry, and the peer reports it. A leader commits such
+//! an entry whenever a node becomes unreachable.
+//!
 //! If a peer is unreachable for [`EXCLUDE_AFTER`] and the other nodes can elect a leader, the peer is
 //! *excluded*: recovery continues without it. Entries that only the excluded peer has are discarded. They
 //! were never synced on a quorum.
@@ -65,6 +70,8 @@ pub(crate) enum Response {
         start: u64,
         /// The newest entry of the peer's log.
         last: Option<LogId>,
+        /// The newest entry that the peer has applied, and that no node acknowledges before it has synced it.
+        synced: Option<LogId>,
         /// Whether the peer is a leader that has a quorum.
         leads: bool,
         /// Whether the peer must be rebuilt by a leader before it can vote.
@@ -124,6 +131,7 @@ impl Recovery {
         let mut newest = None;
         let mut voters = 0;
         let mut has_leader = false;
+        let mut is_overtaken = false;
         let mut may_exclude_all = true;
         for (&peer, response) in round {
             match *response {
@@ -132,7 +140,8 @@ impl Recovery {
                 // grown past our applied index. It will, because each retry commits another barrier.
                 Response::Barrier(barrier) if applied >= Some(barrier.index) => return Decision::Wait,
                 Response::Barrier(barrier) => return Decision::Rebuild { leader: peer, barrier },
-                Response::Report { start, last, leads, needs_leader } => {
+                Response::Report { start, last, synced, leads, needs_leader } => {
+                    is_overtaken |= synced > own.last;
                     starts.insert(peer, start);
                     newest = newest.max(last);
                     voters += usize::from(!needs_leader);
@@ -146,6 +155,9 @@ impl Recovery {
         }
         if own.forgotten != LostState::NewestEntries {
             return Decision::Wait;
+        }
+        if is_overtaken {
+            unreachable.clear();
         }
         // Run the timer for excluding unreachable peers only while the remaining nodes can elect a leader,
         // because an excluded peer needs a leader to rebuild it. Restart the timer whenever the set of
