@@ -54,13 +54,14 @@ impl SmbServer for LocalSamba {
     }
 
     fn end(&self, owner: Owner) {
-        if let Some(service) = self.service.get() {
-            service.end(owner);
+        match self.service.get() {
+            Some(service) => service.end(owner),
+            None => _ = self.context.lease.end(owner),
         }
     }
 
     fn do_hooks_hold_storage(&self) -> BoxFuture<'_, bool> {
-        Box::pin(async { self.context.hooks.storage_user().await.is_some() })
+        Box::pin(async { self.context.hooks.storage_user().await.is_some() && self.context.hooks.exist() })
     }
 
     fn demands(&self) -> BoxStream<'static, BTreeMap<Probe, Demand>> {

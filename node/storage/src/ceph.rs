@@ -34,7 +34,7 @@ use tracing::{info, warn};
 use self::connection::{Connection, Listed};
 use crate::config::Recognised;
 use crate::context::{SmbServer, StorageIds};
-use crate::driver::Driver;
+use crate::driver::{Driver, OtherHosts};
 use crate::fuse::fuse_clients;
 use crate::in_flight::until_closed;
 use crate::mounts::{MountProbe, MountTraits, OwnMounts, seal};
@@ -96,7 +96,7 @@ impl Driver for Ceph {
         }
     }
 
-    async fn check(&self, _shares: &[Recognised], _other_hosts: &[String]) -> Result<Vec<Finding>> {
+    async fn check(&self, _shares: &[Recognised], _other_hosts: &OtherHosts) -> Result<Vec<Finding>> {
         let mut ceph = Connection::open()?;
         let fsid = ceph.fsid().await?;
         *self.fsid.lock() = Some(fsid.clone());

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use proto::pb::ops::v1::{Cost, Finding};
-use statedb::{NodeId, ShareName, State, Step, StorageState};
+use statedb::{Arbiter, NodeId, ShareName, State, Step, StorageState};
 use support::health_warning::{Kind, Topic, finding};
 use support::mounts::{Mount, Mounts};
 use support::os;
@@ -17,9 +17,11 @@ use tokio::time::sleep;
 
 use self::schedule::{Circumstances, Lookup, Schedule};
 use crate::config::{Recognised, RootsInUse, SharesOnStorage, StorageConfig, StorageKind, decisive, section};
+use crate::driver::OtherHosts;
 use crate::fuse::{FuseClient, fuse_clients};
 use crate::mounts::{mount_at, seal};
 use crate::objections::machine_of;
+use crate::watchdog::Watchdog;
 use crate::{Storage, bystanders, unfenceable};
 
 const KIND: Kind = Kind {
@@ -145,6 +147,13 @@ impl Storage {
         of_driver: &mut Vec<Finding>,
     ) -> Vec<Finding> {
         let SharesOnStorage { recognised, volumes, automounted } = found;
+        let replica = &self.context.replica;
+        let own = replica.read(|state| Some(state.node(replica.id())?.arbiter));
+        let incoherent = recognised.iter().filter(|_| own == Some(Arbiter::SmbCluster));
+        let incoherent = BTreeSet::from_iter(incoherent.filter_map(Recognised::incoherent_caches));
+        if !incoherent.is_empty() {
+            return incoherent.into_iter().map(|text| finding(Cost::Protection, text)).collect();
+        }
         let mut others = self.check(recognised, &now.other_hosts, of_driver).await;
         others.extend(self.about_automounts(automounted).await);
         let unfenceable = self.about_volumes(volumes);
@@ -183,8 +192,9 @@ impl Storage {
             .active()
             .map(|(id, _)| NodeId(id))
             .filter(|id| *id != replica.id() && self.fencer.client(*id).is_some());
-        let other_hosts =
-            others.filter_map(|id| Some(machine_of(replica, id).ok()?.host.to_string())).collect();
+        let has_watchdog = |id| replica.read(|state| state.fence_terms(id).watchdog.0 > 0);
+        let describe = |id| Some((machine_of(replica, id).ok()?.host.to_string(), has_watchdog(id)));
+        let other_hosts = others.filter_map(describe).collect();
         replica.read(|state| {
             let sessions = state.fence_target(replica.id()).into_iter().flat_map(|own| &own.sessions);
             Circumstances {
@@ -260,7 +270,7 @@ impl Storage {
     async fn check(
         &self,
         shares: &[Recognised],
-        others: &[String],
+        others: &OtherHosts,
         of_driver: &mut Vec<Finding>,
     ) -> Vec<Finding> {
         let Some(config) = &self.config else { return Vec::from_iter(undeclared(shares)) };
@@ -288,6 +298,7 @@ impl Storage {
         if let Some(driver) = self.driver() {
             let own = self.fencer.client(self.context.replica.id());
             texts.extend(driver.check_host_name(own.as_ref(), others));
+            texts.extend(self.watchdog.as_ref().and_then(Watchdog::problem));
             let shares: Vec<_> = shares.iter().filter(|share| share.kind == config.kind).cloned().collect();
             match driver.check(&shares, others).await {
                 Ok(found) => *of_driver = found,

@@ -222,6 +222,19 @@ pub struct Recognised {
 }
 
 impl Recognised {
+    /// Returns the problem and its remedy if the nodes must not serve this share at the same time. An NFS
+    /// client checks its cache only when a file is opened or a POSIX lock is taken, and `smbd` takes none.
+    #[must_use]
+    pub fn incoherent_caches(&self) -> Option<String> {
+        let is_nfs = ["nfs", "nfs4"].contains(&self.mount.as_ref()?.file_system.as_str());
+        is_nfs.then(|| {
+            format!(
+                "share {} is on NFS, where each active node reads from its own cache and so loses the updates of the others: serve it from one node at a time; see docs/operating/nfs.md",
+                self.share.name
+            )
+        })
+    }
+
     /// Returns the problem and its remedy if the share lacks the VFS module that keeps its file ids stable.
     #[must_use]
     pub fn unstable_file_ids(&self) -> Option<String> {

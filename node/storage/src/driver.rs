@@ -1,7 +1,9 @@
 //! The interface of a storage driver. A kind of storage has a driver if Holdfast itself has to fence nodes
 //! from it.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -14,6 +16,9 @@ use crate::config::Recognised;
 use crate::context::{SmbServer, StorageIds};
 use crate::fencer::Fence;
 use crate::mounts::{MountTraits, OwnMounts};
+
+/// The host names of the other file servers, and whether each has recorded a running watchdog.
+pub(crate) type OtherHosts = BTreeMap<String, bool>;
 
 /// Fences other nodes from one kind of storage, and brings this node back after it was fenced itself.
 ///
@@ -31,6 +36,11 @@ pub(crate) trait Driver: Debug + Send + Sync {
     /// Whether a fence hits every program on the machine, and not just the storage clients that `smbd` uses.
     fn hits_whole_machine(&self) -> bool {
         false
+    }
+
+    /// The device of the watchdog with which this machine is to fence itself.
+    fn own_watchdog(&self) -> Option<PathBuf> {
+        None
     }
 
     /// Whether a fence of this node reboots its machine, which ends all of the machine's mounts.
@@ -51,11 +61,11 @@ pub(crate) trait Driver: Debug + Send + Sync {
     }
 
     /// Finds unsafe settings. An error means that this node could not fence the `other_hosts`.
-    async fn check(&self, shares: &[Recognised], other_hosts: &[String]) -> Result<Vec<Finding>>;
+    async fn check(&self, shares: &[Recognised], other_hosts: &OtherHosts) -> Result<Vec<Finding>>;
 
     /// Checks whether this node's host name would keep other nodes from fencing it. Returns one message for
     /// each problem.
-    fn check_host_name(&self, _own: Option<&StorageClient>, _other_hosts: &[String]) -> Vec<String> {
+    fn check_host_name(&self, _own: Option<&StorageClient>, _other_hosts: &OtherHosts) -> Vec<String> {
         Vec::new()
     }
 

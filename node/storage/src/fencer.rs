@@ -12,7 +12,7 @@ use cluster::replica::Replica;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use statedb::{Command, HookReport, NodeId, Owner, State, Step, StorageChange, StorageClient, StorageState};
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 use tracing::field::display;
 use tracing::{error, info, warn};
 
@@ -23,6 +23,9 @@ use crate::{POLL_INTERVAL, RETRY_INTERVAL};
 /// How long a node that cannot carry out a fence waits before it declares the fence failed. This is a last
 /// resort, for when no other node can fence either, or remediation does not order the fence.
 pub(crate) const LAST_TIMEOUT: Duration = Duration::from_millis(2 * FENCE_TIMEOUT_MAX_MS);
+
+/// Added to the timeout of a watchdog, for the inaccuracy of the device and a late last feeding.
+const WATCHDOG_MARGIN: Duration = Duration::from_secs(2);
 
 /// Cuts machines off from one kind of storage.
 pub trait Fence {
@@ -77,6 +80,8 @@ impl<D: Fence> Fencer<D> {
         let mut state = StorageState::Due;
         let mut timeout_began_at = Instant::now();
         let mut fencer_heard_at = Instant::now();
+        let watchdog = Duration::from_millis(replica.read(|state| state.fence_terms(node).watchdog.0));
+        let reset_at = (!watchdog.is_zero()).then(|| Instant::now() + watchdog + WATCHDOG_MARGIN);
         while let Some(client) =
             self.client(node).filter(|client| client.awaits_fence() && client.incarnation == incarnation)
         {
@@ -102,14 +107,14 @@ impl<D: Fence> Fencer<D> {
                 Some(_) => fencer_heard_at.elapsed() >= replica.timeouts().now().node_down_after(),
                 None => state == StorageState::Fencing,
             };
-            let left = self.fence_timeout(state).saturating_sub(timeout_began_at.elapsed());
+            let left = (self.fence_timeout(state) + watchdog).saturating_sub(timeout_began_at.elapsed());
             match &self.driver {
                 _ if left.is_zero() => {
                     error!(node_id = %node, "the storage fence has failed; closing the handles of the node");
                     self.change(node, Some(&client), StorageChange::AbandonFence).await;
                 }
                 Some(driver) if client.fencer == Some(here) && replica.has_quorum() => tokio::select! {
-                    Ok(result) = timeout(left, self.attempt(driver, node)) => {
+                    Ok(result) = timeout(left, self.attempt(driver, node, reset_at)) => {
                         self.report(node, &client, result).await;
                     }
                     () = self.until_no_quorum() => {}
@@ -154,7 +159,8 @@ impl<D: Fence> Fencer<D> {
         }
     }
 
-    async fn attempt(&self, driver: &D, node: NodeId) -> Result<String> {
+    /// `reset_at` is when the node's watchdog has fenced it, if it has one.
+    async fn attempt(&self, driver: &D, node: NodeId, reset_at: Option<Instant>) -> Result<String> {
         let grounds = match &self.objections {
             Some(objections) => Some(display(objections.evidence(&self.replica, node).await?.grounds)),
             None => None,
@@ -162,9 +168,18 @@ impl<D: Fence> Fencer<D> {
         info!(target: audit::TARGET, node_id = %node, grounds, "fencing a dead node at the storage");
         // One attempt may use only half of the timeout, so that another node has time to try as well.
         let limit = (driver.delay() + self.fence_timeout(StorageState::Fencing)) / 2;
-        timeout(limit, driver.fence(&self.replica, node))
-            .await
-            .with_context(|| format!("no result within {limit:?}"))?
+        let by_driver = async {
+            let fenced = timeout(limit, driver.fence(&self.replica, node)).await;
+            fenced.with_context(|| format!("no result within {limit:?}"))?
+        };
+        let Some(reset_at) = reset_at else { return by_driver.await };
+        let log = |error: &anyhow::Error| {
+            warn!(node_id = %node, error = format!("{error:#}"), "no fence agent has succeeded; waiting for the node's watchdog");
+        };
+        tokio::select! {
+            Ok(receipt) = async { by_driver.await.inspect_err(log) } => Ok(receipt),
+            () = sleep_until(reset_at.into()) => Ok(String::new()),
+        }
     }
 
     async fn report(&self, node: NodeId, client: &StorageClient, result: Result<String>) {

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::PROGRAM_TIMEOUT;
 use crate::config::Recognised;
 use crate::context::SmbServer;
-use crate::driver::Driver;
+use crate::driver::{Driver, OtherHosts};
 use crate::in_flight::{has_stuck_smbd, until_closed};
 use crate::mounts::OwnMounts;
 
@@ -126,7 +126,7 @@ impl Driver for Gluster {
         true
     }
 
-    async fn check(&self, shares: &[Recognised], _other_hosts: &[String]) -> Result<Vec<Finding>> {
+    async fn check(&self, shares: &[Recognised], _other_hosts: &OtherHosts) -> Result<Vec<Finding>> {
         let mounted = shares.iter().filter(|share| share.mount.is_some()).count();
         self.has_only_mounts.store(mounted == shares.len(), Ordering::Relaxed);
         self.has_no_mounts.store(!shares.is_empty() && mounted == 0, Ordering::Relaxed);

@@ -7,6 +7,7 @@
 //! | module | what |
 //! |---|---|
 //! | `fencer` | fences other nodes |
+//! | `watchdog` | resets this machine if it has no lease, and its writes may not have ended |
 //! | `objections` | asks a node before it is fenced |
 //! | `own_client` | attaches, releases and replaces this node's client of the storage |
 //! | `terms` | records when and how this node is to be fenced |
@@ -43,10 +44,11 @@ pub mod objections;
 mod own_client;
 mod terms;
 mod unfenceable;
+mod watchdog;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -60,6 +62,7 @@ use self::fencer::Fencer;
 use self::gluster::Gluster;
 use self::mounts::OwnMounts;
 use self::objections::Objections;
+use self::watchdog::Watchdog;
 
 /// The timeout for external programs that query or mount the storage.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(20);
@@ -80,16 +83,21 @@ pub struct Storage {
     config: Option<StorageConfig>,
     fencer: Fencer<AnyDriver>,
     mounts: OwnMounts,
+    watchdog: Option<Watchdog>,
     /// The protected shares whose kind of storage has been recognised, as `smbd` sees them. `None` until the
     /// shares have been checked for the first time.
     shares: Mutex<Option<Vec<Recognised>>>,
     /// The `StorageClient::changed_at` value of the last fence from which this sidecar has recovered. The
     /// sidecar remembers the value so that it cleans up only once after each fence.
     lifted_fence: AtomicU64,
+    /// Whether the replicated state has all entries from before the start of this sidecar.
+    has_caught_up: AtomicBool,
     /// Whether this sidecar is about to exit, and so must not attach the storage for a new `smbd`.
     is_exiting: AtomicBool,
     /// See [`statedb::FenceTerms::is_stopped`].
     is_stopped: AtomicBool,
+    /// Whether this sidecar is about to exit, and is not known to be restarted.
+    is_leaving_for_good: AtomicBool,
     /// Whether this node has itself seen a reason why it should be fenced.
     agrees_to_fence: AtomicBool,
     /// The file that holds the id of the last boot during which the storage was attached.
@@ -99,7 +107,7 @@ pub struct Storage {
 
 impl Storage {
     /// Prepares the storage. Nothing happens until [`Self::run`] is called.
-    pub fn new(config: Option<StorageConfig>, data_dir: &Path, context: Context) -> Self {
+    pub fn new(config: Option<StorageConfig>, data_dir: &Path, memory_dir: &Path, context: Context) -> Self {
         let driver = config.as_ref().and_then(|config| new_driver(config, data_dir, &context));
         let points = config.iter().flat_map(|config| &config.mounts);
         let mounts = OwnMounts::new(
@@ -112,6 +120,7 @@ impl Storage {
             .filter(|driver| !driver.only_waits())
             .map(|driver| Objections::new(driver.hits_whole_machine()));
         Self {
+            watchdog: driver.as_ref().and_then(|driver| Watchdog::find(driver.own_watchdog(), memory_dir)),
             fencer: Fencer {
                 replica: context.replica.clone(),
                 driver: driver.map(AnyDriver),
@@ -123,6 +132,8 @@ impl Storage {
             shares: Mutex::default(),
             lifted_fence: AtomicU64::default(),
             is_stopped: AtomicBool::default(),
+            is_leaving_for_good: AtomicBool::default(),
+            has_caught_up: AtomicBool::default(),
             is_exiting: AtomicBool::default(),
             agrees_to_fence: AtomicBool::default(),
             boot_file: data_dir.join("storage-boot"),
@@ -132,7 +143,13 @@ impl Storage {
 
     /// Runs all tasks of the storage. Never returns.
     pub async fn run(&self) {
+        // These two are needed most while there is no quorum.
+        tokio::join!(self.feed_watchdog(), self.sync_without_lease(), self.run_with_quorum());
+    }
+
+    async fn run_with_quorum(&self) {
         self.context.replica.caught_up().await;
+        self.has_caught_up.store(true, Ordering::Relaxed);
         let ask_others = async {
             if let Some(objections) = &self.fencer.objections {
                 objections.ask_repeatedly(&self.context.replica).await;

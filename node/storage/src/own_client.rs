@@ -74,6 +74,9 @@ impl Storage {
     /// because only a fence can then save the handles.
     async fn release_or_agree(&self, driver: &dyn Driver, own: &StorageClient) -> Result<()> {
         let lease = &self.context.lease;
+        while lease.may_have_waiting_processes() {
+            sleep(POLL_INTERVAL).await;
+        }
         // Check whether `smbd` is in fact still running, because the log entry that declared it down may be
         // forged. If `smbd` is running, `self.release` can time out simply because `smbd` keeps writing. Such
         // a timeout is no reason to agree to a fence.
@@ -258,6 +261,9 @@ impl Storage {
             return pending().await;
         }
         // Record the host name and address first. Without them, no other node could fence this one.
+        while self.watchdog.as_ref().is_some_and(|watchdog| watchdog.reset_within().is_none()) {
+            sleep(POLL_INTERVAL).await;
+        }
         self.record_terms().await;
         self.mounts.unused.lock().clone_from(&self.mounts.points);
         Ok(Some(StorageChange::Attach { host: host_name().into() }))
@@ -321,6 +327,23 @@ impl Storage {
         }
     }
 
+    /// Syncs the mounts whenever the service lease expires, because a fence would discard their buffered
+    /// writes.
+    pub(crate) async fn sync_without_lease(&self) {
+        let lease = &self.context.lease;
+        let mut until = lease.until();
+        while !self.mounts.points.is_empty() {
+            let left = until.borrow_and_update().map_or(Duration::ZERO, |until| until.left());
+            sleep(left).await;
+            if lease.has_expired()
+                && let Err(error) = self.mounts.sync().await
+            {
+                warn!(%error, "cannot sync the storage after the service lease has expired");
+            }
+            _ = until.changed().await;
+        }
+    }
+
     /// Removes each mount from the list of unused mounts as soon as an SMB client of this node uses it.
     pub(crate) async fn follow_demand(&self) {
         let mut demands = self.context.server.demands();
@@ -366,7 +389,7 @@ impl Storage {
     }
 
     /// Waits until the last writes of an ended `smbd` have reached the storage.
-    async fn release(&self, driver: &dyn Driver) -> Result<()> {
+    pub(crate) async fn release(&self, driver: &dyn Driver) -> Result<()> {
         let released = timeout(RELEASE_TIMEOUT, async {
             until_no_smbd_is_dying().await;
             driver.release(&self.mounts, self.context.server.as_ref()).await

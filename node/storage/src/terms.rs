@@ -10,8 +10,10 @@ use tokio::time::{sleep, timeout};
 use tracing::info;
 
 use crate::context::Context;
+use crate::driver::Driver;
 use crate::mounts::is_in_a_unit;
-use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, Storage, host_name};
+use crate::watchdog::{self, Watchdog};
+use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, RETRY_INTERVAL, Storage, host_name};
 
 /// How often this node's fence terms are compared with those in the replicated state.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -71,11 +73,20 @@ impl Storage {
         let has_reports = !storage_ids.borrow().is_empty();
         let is_identified =
             if has_reports { self.why_unidentified().is_none() } else { recorded.is_identified };
+        let watchdog = self.watchdog.as_ref().map_or(Some(Duration::ZERO), Watchdog::reset_within);
+        // A fence that relies on this node to end its writes needs to see which ones are stuck.
+        let in_flight_max = match self.driver().is_some_and(Driver::only_waits) {
+            true => grace.saturating_sub(RETRY_INTERVAL),
+            false if self.watchdog.is_some() => watchdog::IN_FLIGHT_MAX,
+            false => replica.timeouts().now().lease_wait_max(),
+        };
         FenceTerms {
             grace: Millis::from(grace),
             orders_writes: config.kind.orders_writes(),
             is_identified,
             is_stopped,
+            in_flight_max: Millis::from(in_flight_max),
+            watchdog: watchdog.map_or(recorded.watchdog, Millis::from),
         }
     }
 
@@ -89,7 +100,7 @@ impl Storage {
             })
     }
 
-    /// See [`Driver::why_unidentified`](crate::driver::Driver::why_unidentified).
+    /// See [`Driver::why_unidentified`].
     pub(crate) fn why_unidentified(&self) -> Option<String> {
         // Clone the ids, so that the watch channel is not locked while the driver reads the replicated state.
         let ids = self.context.storage_ids.borrow().clone();
@@ -101,20 +112,26 @@ impl Storage {
     /// If the sidecar is being stopped, it ends `smbd` and releases the storage. If it is being restarted,
     /// `smbd` keeps running. Only systemd can tell the two cases apart. Without systemd, the sidecar sets
     /// `is_stopped` in its fence terms, which tells the other nodes that it has exited on purpose.
+    ///
+    /// A watchdog would reset the machine after the exit. So with one, an unknown exit counts as a stop.
     pub async fn release_at_exit(&self) {
         let Context { replica, lease, server, .. } = &self.context;
-        if self.driver().is_none() || !replica.has_quorum() {
+        if self.driver().is_none() || (!replica.has_quorum() && self.watchdog.is_none()) {
             return;
         }
         self.is_exiting.store(true, Ordering::Relaxed);
         // Allow only a short time for asking systemd why we are exiting. If this is a restart, the next
         // sidecar has to be running before the service lease expires.
         let within = replica.timeouts().now().node_down_after() / 8;
-        let exit = why_exiting(within).await;
+        let exit = match why_exiting(within).await {
+            Exit::Unknown if self.watchdog.is_some() => Exit::Stop,
+            exit => exit,
+        };
+        self.is_leaving_for_good.store(exit == Exit::Stop, Ordering::Relaxed);
         let owner = *lease.owner().borrow();
         if let Some(owner) = owner
             && exit == Exit::Stop
-            && server.is_served()
+            && (server.is_served() || self.watchdog.is_some())
             && !server.is_ending()
         {
             info!("ending smbd and releasing the storage, because this sidecar is being stopped");
@@ -125,7 +142,11 @@ impl Storage {
             client.state == StorageState::Due || (client.state == StorageState::Attached && has_ended())
         };
         let settled = async {
-            while replica.has_quorum() && self.fencer.client(replica.id()).is_some_and(is_unsettled) {
+            let is_armed =
+                || self.watchdog.as_ref().is_some_and(|it| it.reset_within() > Some(Duration::ZERO));
+            while (replica.has_quorum() && self.fencer.client(replica.id()).is_some_and(is_unsettled))
+                || (exit == Exit::Stop && is_armed())
+            {
                 sleep(POLL_INTERVAL).await;
             }
         };
@@ -133,6 +154,10 @@ impl Storage {
             self.is_stopped.store(true, Ordering::Relaxed);
             let _ = timeout(within, self.record_terms()).await;
         }
+    }
+
+    pub(crate) fn is_leaving_for_good(&self) -> bool {
+        self.is_leaving_for_good.load(Ordering::Relaxed)
     }
 }
 

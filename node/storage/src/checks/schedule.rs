@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use crate::config::{RootsInUse, SharesOnStorage};
+use crate::driver::OtherHosts;
 
 /// The minimum time between a check and the next lookup of new share roots. If each user has a separate
 /// mount, every logon would otherwise cause a check.
@@ -18,7 +19,7 @@ const PAUSE_MIN: Duration = Duration::from_secs(5);
 /// once.
 #[derive(Default, PartialEq)]
 pub(super) struct Circumstances {
-    pub(super) other_hosts: Vec<String>,
+    pub(super) other_hosts: OtherHosts,
     pub(super) smbd: Option<u32>,
     /// The ids of this node's storage sessions that outlive `smbd`, such as the sessions of mounts.
     pub(super) shared_sessions: BTreeSet<u64>,
