@@ -86,7 +86,7 @@ enum Verb {
     Init(init::Init),
     /// Adds this machine to the cluster that issued the token. If the command fails, you can run it again.
     Join(join::Join),
-    /// Creates, lists and revokes join tokens. Run this command on the node where you ran `holdfast init`.
+    /// Creates, lists and revokes join tokens. Run this command on a file server.
     #[command(subcommand)]
     Token(token::Token),
     /// Runs the sidecar of this node until it receives SIGTERM or SIGINT.

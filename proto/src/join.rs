@@ -112,6 +112,7 @@ impl From<&Request> for pb::JoinRequest {
             is_file_server: request.is_file_server,
             attempt: request.attempt.0.into(),
             is_preview: request.is_preview,
+            expired: None,
             applicant: request.applicant.clone().map(|Applicant { name, address, public_key }| {
                 pb::Applicant { name, address, public_key: public_key.into() }
             }),
@@ -177,6 +178,9 @@ impl TryFrom<pb::JoinResponse> for Response {
             }
             join_response::Result::Refused(why) => Err(Refusal::Final(why)),
             join_response::Result::Unavailable(why) => Err(Refusal::Temporary(why)),
+            join_response::Result::Renewed(_) => {
+                return Err(WireError::invalid("JoinResponse", "result", "answers another request"));
+            }
         }))
     }
 }

@@ -1,41 +1,90 @@
 //! Renews this node's certificate before it expires.
 //!
 //! The CA is *online* if some node stores the CA's directory, including the CA's key, next to its own
-//! certificates. That node signs the renewed certificates of the other nodes. No private key is ever sent. A
-//! node can request only its own certificate, because the signing node takes the name for the certificate
-//! from the authenticated connection.
+//! certificates. Usually each file server does. Such a node signs the renewed certificates of the other
+//! nodes, for the keys that they already have. A node can request only its own certificate, because the
+//! signing node takes the name for the certificate from the authenticated connection.
+//!
+//! A node whose certificate has expired, as at a site that was switched off, can make no such connection. It
+//! asks on the port for [joining machines](crate::net::join) instead.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
+use proto::pb::join::v1::Expired;
 use statedb::NodeId;
 use tokio::time::sleep;
 use tracing::info;
 
 use crate::net::access::{CertificateName, Role};
-use crate::net::audit;
 use crate::net::pki::Authority;
-use crate::net::tls::Tls;
+use crate::net::tls::{self, Tls};
 use crate::net::transport::Transport;
+use crate::net::{audit, join};
 use crate::os;
-use crate::raft::PeerClient;
+use crate::raft::{PeerClient, RaftNode};
 
 /// The pause between two checks is a tenth of the certificate's remaining lifetime, within these bounds.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Renews the certificate whenever that is due. Never returns.
-pub async fn run(transport: Transport, here: NodeId, peers: PeerClient) {
+pub async fn run(transport: Transport, raft: Arc<RaftNode>) {
     let Transport::Tls(tls) = &transport else { return std::future::pending().await };
     loop {
         sleep((tls.valid_for() / 10).clamp(PAUSE_MIN, PAUSE_MAX)).await;
-        let failure = match tls.serial_to_renew() {
-            Some(serial) => renew(&transport, tls, here, &peers, serial).await.err(),
+        let mut failure = match tls.serial_to_renew() {
+            Some(serial) => renew(&transport, tls, raft.id(), raft.peer_client(), serial).await.err(),
             None => None,
         };
+        if failure.is_some() && tls.valid_for().is_zero() {
+            let members = raft.members();
+            let peers = members.entries().filter(|node| node.id != raft.id().0).map(|node| node.address);
+            let peers = Vec::from_iter(peers);
+            let is_renewed = renew_if_expired(tls.dir(), &peers).await.is_ok();
+            failure.take_if(|_| is_renewed);
+        }
         tls.renewal_failure.set(failure.map(|error| format!("automatic renewal fails: {error:#}")));
     }
+}
+
+/// Replaces the node's certificate in `dir` if it has expired. Asks the CA on this machine, and then the
+/// nodes at the addresses `peers`.
+///
+/// # Errors
+///
+/// Fails if the certificate has expired, and none of them renews it.
+pub async fn renew_if_expired(dir: &Path, peers: &[String]) -> anyhow::Result<()> {
+    let Some((name, serial)) = tls::expired(dir) else { return Ok(()) };
+    let Some(node_id) = name.node() else { return Ok(()) };
+    let authority = Authority::beside(dir);
+    let mut results = Vec::from_iter(authority.has_key().then(|| authority.extend_if_due(&name, &serial)));
+    if !results.iter().any(Result::is_ok) {
+        let fingerprints = join::fingerprints(dir)?;
+        let signers = peers.iter().flat_map(|peer| fingerprints.iter().map(move |of_ca| (peer, *of_ca)));
+        let ask = |(peer, of_ca): (&String, _)| {
+            let (peer, expired) = (peer.clone(), Expired { node_id, serial: serial.clone() });
+            async move { join::renew(&peer, of_ca, expired).await }
+        };
+        let asked = Vec::from_iter(signers.map(ask));
+        results.extend(futures::future::join_all(asked).await);
+    }
+    let mut failures = String::new();
+    for result in results {
+        match result.and_then(|certificate| tls::replace(dir, &certificate)) {
+            Ok(()) => {
+                info!("renewed the expired certificate of this node");
+                return Ok(());
+            }
+            Err(error) => failures += &format!("{error:#}; "),
+        }
+    }
+    bail!(
+        "the certificate in {} has expired, and is not renewed: {failures}start a file server, or run `holdfast pki renew`",
+        dir.display()
+    )
 }
 
 /// Asks for a renewed certificate: first this node itself, then each reachable peer. Installs the first

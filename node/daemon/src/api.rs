@@ -1,5 +1,6 @@
 //! The node's API for operators, monitoring, and SMB servers without a shim.
 
+pub(crate) mod authority;
 pub(crate) mod exchange;
 pub mod http;
 pub(crate) mod key;

@@ -32,7 +32,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use proto::WireError;
 use proto::pb::ops::v1::ops_client::OpsClient;
 use proto::pb::ops::v1::{NodeReport, StatusRequest};
-use proto::pb::raft::v1::{ConnectedClients, ReportRequest};
+use proto::pb::raft::v1::{ConnectedClients, CopyAuthorityResponse, ReportRequest};
 use shim_protocol::LeaseWriter;
 use smb_service::checks::rehearsal::Site;
 use smb_service::clusterd_link::Clusterd;
@@ -210,6 +210,9 @@ async fn run_until_stopped(
     (listener, http_listener): (TcpListener, Option<TcpListener>),
     newest_version: ClusterVersion,
 ) -> anyhow::Result<Ended> {
+    if !config.node.plain_text {
+        renew_expired_certificate(&config).await?;
+    }
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     spawn_lasting("sighup", ignore_hang_ups(signal(SignalKind::hangup())?));
@@ -345,6 +348,7 @@ async fn start_parts(
         storage: Storage::new(
             config.storage.clone(),
             &config.node.data_dir,
+            config.node.memory_dir.as_ref().unwrap_or(&config.node.data_dir),
             storage_context::new(&smbd, &smb_service),
         ),
         smbd,
@@ -448,11 +452,8 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     spawn_until(stop, "drained-leader", leader_tasks::LeaderPlacement::new(raft).hand_over_while_drained());
     spawn_until(stop, "reports", exchange::run(Arc::clone(parts)));
     spawn_until(stop, "remediation", remediate::run(Arc::clone(parts)));
-    spawn_until(
-        stop,
-        "certificate-renewal",
-        renewal::run(parts.transport.clone(), raft.id(), raft.peer_client().clone()),
-    );
+    spawn_until(stop, "certificate-renewal", renewal::run(parts.transport.clone(), Arc::clone(raft)));
+    spawn_until(stop, "authority", api::authority::run(Arc::clone(parts)));
     spawn_until(stop, "monitor-hooks", Arc::clone(&hooks).monitor(survey, checks));
     spawn_lasting("node-hooks", hooks.follow_nodes(stop.clone()));
     spawn_until(stop, "address-list", Arc::clone(&parts.addresses).run(parts.config.node.data_dir.clone()));
@@ -461,6 +462,8 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     spawn_until(stop, "public-addresses", addresses);
     let with_storage = Arc::clone(parts);
     spawn_until(stop, "storage", async move { with_storage.storage.run().await });
+    let logged = Arc::clone(&parts.smbd.lease);
+    spawn_until(stop, "lease-expiries", async move { logged.log_expiries().await });
     spawn_until(stop, "failure-detector", leader_tasks::DownDeclarations::new(raft).run());
     spawn_until(stop, "idle-clients", Arc::clone(&parts.idle_clients).run(replica.clone(), lease));
     let report = async move { history.failovers.report(&replica).await };
@@ -549,11 +552,34 @@ impl PeerRequestHandler for Parts {
         renewal::sign(&self.transport, of, serial).await
     }
 
+    async fn copy_authority(&self, to: NodeId, key_proof: Vec<u8>) -> CopyAuthorityResponse {
+        self.authority_for(to, &key_proof).await
+    }
+
     async fn remember_clients(&self, of: NodeId, clients: Vec<ConnectedClients>) -> Result<(), WireError> {
         let idle_clients = Arc::clone(&self.idle_clients);
         // Use a blocking thread, because there may be thousands of clients.
         os::run_blocking(move || idle_clients.remember(of, &clients)).await
     }
+}
+
+/// How long a node with an expired certificate waits for a file server, which may start later than it does.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Renews this node's certificate if it has expired.
+async fn renew_expired_certificate(config: &Config) -> anyhow::Result<()> {
+    let peers = config.cluster.nodes.iter().filter(|node| node.id != config.node.id);
+    let peers = Vec::from_iter(peers.map(|node| node.address.clone()));
+    let began_at = std::time::Instant::now();
+    while let Err(error) = renewal::renew_if_expired(&config.node.tls, &peers).await {
+        // Only a cluster that `holdfast init` has made is known to have its CA online.
+        if config.node_file.is_none() || began_at.elapsed() >= RENEWAL_TIMEOUT {
+            return Err(error);
+        }
+        warn!("{error:#}");
+        tokio::time::sleep(RENEWAL_TIMEOUT / 10).await;
+    }
+    Ok(())
 }
 
 /// Loads this node's certificates, and reloads them when the files change.

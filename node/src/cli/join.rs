@@ -49,7 +49,7 @@ pub(super) fn run(Join { token, machine, consent, preflight }: &Join) -> anyhow:
     if token.is_file_server {
         match ask(joining::preview(path, &token)) {
             Ok((preview, Some(samba))) => preflight
-                .run(&samba, Some(&preview))
+                .run(&samba, Some(&preview), false)
                 .context("nothing was changed, and the token is still valid")?,
             Ok((_, None)) => {}
             // An unfinished join may have used its token up. It has then been through the checks.

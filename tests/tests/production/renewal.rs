@@ -35,7 +35,6 @@ fn outlive_the_certificates() {
         machine.run(&format!("mv node-{id}/* /etc/holdfast/tls && systemctl restart holdfast"));
     }
     wait::blocking_let_pass("the lifetime of the certificates", LIFETIME);
-    // A successful restart proves the renewal, because a sidecar does not start with an expired certificate.
     for machine in &machines {
         machine.run("systemctl restart holdfast");
         machine.until_healthy();
@@ -46,6 +45,7 @@ fn outlive_the_certificates() {
     let are_valid = || {
         machines.each_ref().map(|machine| Tls::load(Path::new(&machine.path("/etc/holdfast/tls"))).is_ok())
     };
+    machines[1..].iter().for_each(|machine| drop(machine.run("rm -f /etc/holdfast/pki/ca.key")));
     files1.run("mv /etc/holdfast/pki/ca.key .");
     files1.until_status_warns(&["no reachable node has the key of the certificate authority"]);
     wait::blocking_until!(are_valid() == [false; 3], "all have expired");
@@ -54,8 +54,8 @@ fn outlive_the_certificates() {
     // Revoke the certificate of node 3, and restore the CA's key on another node. The nodes' existing
     // connections still work although their certificates have expired. The nodes can therefore renew their
     // certificates, except for node 3.
-    files1.run("mv /etc/holdfast/pki . && mv ca.key pki && holdfast pki revoke --dir pki node-3");
-    machines[1].run("mv pki /etc/holdfast");
+    files1.run("cp -a /etc/holdfast/pki . && mv ca.key pki && holdfast pki revoke --dir pki node-3");
+    machines[1].run("rm -rf /etc/holdfast/pki; mv pki /etc/holdfast");
     files1.until_status_warns(&["node 2 (files2) does not sign: this certificate of node-3 is revoked"]);
     wait::blocking_until!(are_valid() == [true, true, false], "the others are renewed");
 }

@@ -41,7 +41,7 @@ impl Role {
 }
 
 /// The roles that may call each method. A method without an entry is refused for every role.
-pub const METHODS: [(&str, &[Role]); 40] = {
+pub const METHODS: [(&str, &[Role]); 41] = {
     use Role::{Node, Operator, SmbServer, Viewer};
     [
         // Nodes may call `Status` too, because a starting node calls it on its own address.
@@ -82,6 +82,7 @@ pub const METHODS: [(&str, &[Role]); 40] = {
         ("/holdfast.raft.v1.Raft/HandOver", &[Node]),
         ("/holdfast.raft.v1.Raft/ListClients", &[Node]),
         ("/holdfast.raft.v1.Raft/RenewCertificate", &[Node]),
+        ("/holdfast.raft.v1.Raft/CopyAuthority", &[Node]),
         ("/grpc.health.v1.Health/Check", &Role::ALL),
         ("/grpc.health.v1.Health/Watch", &Role::ALL),
         ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", &[SmbServer, Operator, Viewer]),

@@ -6,6 +6,8 @@
 //! reveals its token only to a server that holds the CA's private key. A node's certificate is not enough to
 //! pose as that server. After the handshake, one request and one response are exchanged, each prefixed with
 //! its length.
+//!
+//! A member whose certificate has expired gets it renewed in the same way.
 
 use std::io;
 use std::path::Path;
@@ -16,6 +18,7 @@ use anyhow::{Context, anyhow};
 use prost::Message;
 use proto::join::{Refusal, Request, Response, Token};
 use proto::pb::join::v1 as pb;
+use proto::pb::join::v1::join_response::Result as Answer;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
@@ -45,13 +48,13 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 const REQUEST_LEN_MAX: u32 = 4096;
 const RESPONSE_LEN_MAX: u32 = 4 << 20;
 
-/// A request whose token is not verified yet.
+/// A request of a machine that is not authenticated, with the channel for the response.
 #[derive(Debug)]
-pub struct Call {
-    /// What the machine has sent.
-    pub request: Request,
-    /// The channel that returns the response to the joining machine.
-    pub respond: oneshot::Sender<Response>,
+pub enum Call {
+    /// Its token is not verified yet.
+    Join(Request, oneshot::Sender<Response>),
+    /// The response is a certificate in PEM.
+    Renew(pb::Expired, oneshot::Sender<anyhow::Result<String>>),
 }
 
 /// The SHA-256 of some bytes.
@@ -86,10 +89,21 @@ pub(super) async fn serve(
     });
     let mut stream = acceptor.await.map_err(io::Error::other)?.accept(stream).await?;
     let request: pb::JoinRequest = receive(&mut stream, REQUEST_LEN_MAX).await?;
+    if let Some(expired) = request.expired {
+        let (respond, response) = oneshot::channel();
+        calls.send(Call::Renew(expired, respond)).await.map_err(io::Error::other)?;
+        let renewed = response.await.map_err(io::Error::other)?;
+        let result = renewed.map_or_else(|error| Answer::Refused(format!("{error:#}")), Answer::Renewed);
+        if let Answer::Refused(why) = &result {
+            audit::refused_connection(remote, &format!("its expired certificate is not renewed: {why}"));
+        }
+        send(&mut stream, &pb::JoinResponse { result: Some(result) }).await?;
+        return stream.shutdown().await;
+    }
     let response = match Request::try_from(request) {
         Ok(request) => {
             let (respond, response) = oneshot::channel();
-            calls.send(Call { request, respond }).await.map_err(io::Error::other)?;
+            calls.send(Call::Join(request, respond)).await.map_err(io::Error::other)?;
             response.await.map_err(io::Error::other)?
         }
         Err(error) => Response(Err(Refusal::Final(error.to_string()))),
@@ -119,11 +133,35 @@ fn acceptor(
 /// Fails if that node cannot be reached, does not answer in time, or does not have the token's CA.
 pub async fn ask(token: &Token, request: &pb::JoinRequest) -> anyhow::Result<Response> {
     let address = &token.address;
+    let response = exchange(address, token.fingerprint, request).await?;
+    Response::try_from(response).with_context(|| format!("the response of {address} is not usable"))
+}
+
+/// Asks the node at `address`, which must have the CA with this fingerprint, for a renewed certificate in
+/// PEM.
+pub(crate) async fn renew(
+    address: &str,
+    fingerprint: [u8; 32],
+    expired: pb::Expired,
+) -> anyhow::Result<String> {
+    let request = pb::JoinRequest { expired: Some(expired), ..pb::JoinRequest::default() };
+    match exchange(address, fingerprint, &request).await?.result {
+        Some(Answer::Renewed(certificate)) => Ok(certificate),
+        Some(Answer::Refused(why)) => Err(anyhow!("{address} refuses: {why}")),
+        _ => Err(anyhow!("the response of {address} is not usable")),
+    }
+}
+
+async fn exchange(
+    address: &str,
+    fingerprint: [u8; 32],
+    request: &pb::JoinRequest,
+) -> anyhow::Result<pb::JoinResponse> {
     let advice = "does holdfast run there, and does the firewall admit this port?";
     let config = ClientConfig::builder_with_provider(tls::provider())
         .with_protocol_versions(&[&TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Pinned(token.fingerprint)))
+        .with_custom_certificate_verifier(Arc::new(Pinned(fingerprint)))
         .with_no_client_auth();
     let exchange = async {
         let stream = TcpStream::connect(address).await;
@@ -137,8 +175,7 @@ pub async fn ask(token: &Token, request: &pb::JoinRequest) -> anyhow::Result<Res
         })?;
         let lost = || format!("the connection to {address} was lost; repeat the command");
         send(&mut stream, request).await.with_context(lost)?;
-        let response: pb::JoinResponse = receive(&mut stream, RESPONSE_LEN_MAX).await.with_context(lost)?;
-        Response::try_from(response).with_context(|| format!("the response of {address} is not usable"))
+        receive(&mut stream, RESPONSE_LEN_MAX).await.with_context(lost)
     };
     timeout(TIMEOUT, exchange)
         .await

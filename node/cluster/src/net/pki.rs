@@ -6,12 +6,15 @@
 //!  revoked.pem          the revoked certificates, signed by the CA
 //!  node-2/              the files for one owner (see crate::net::tls), to be copied to its machine
 //!  issued/, revoked/    every certificate that the CA has signed, without its key
-//!  issued/node-2.newest the owner's newest public key. Certificates for older keys are not renewed.
+//!  issued/node-2.newest the owner's public keys, the newest last. Older ones are not renewed.
 //!  tokens/              the hashes of the join tokens
 //!  reserved/            an empty file for each id that only a file server may get
 //! ```
+//!
+//! Each file server has a copy, and [merges](Authority::merge) the records of the others into it. Tokens and
+//! the owners' directories stay where they were made.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::ops::Range;
 use std::os::unix::fs::DirBuilderExt;
@@ -40,6 +43,13 @@ const CA_KEY_FILE: &str = "ca.key";
 const ISSUED_DIR: &str = "issued";
 /// The directory with all revoked certificates.
 const REVOKED_DIR: &str = "revoked";
+
+/// The directory with the ids that only a file server may get.
+pub const RESERVED_DIR: &str = "reserved";
+/// The directories that are the same in all copies of the CA.
+const SHARED_DIRS: [&str; 3] = [ISSUED_DIR, REVOKED_DIR, RESERVED_DIR];
+/// The extension of the file with an owner's public keys.
+const KEYS_SUFFIX: &str = "newest";
 
 /// The unit in which the validity of a certificate is given.
 pub const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -174,7 +184,7 @@ impl Authority {
         for file in [CA_FILE, REVOKED_FILE] {
             write(&dir.join(file), &read(&self.dir.join(file))?, PUBLIC)?;
         }
-        write(&self.newest_key(name), &hex(key.der_bytes()), PUBLIC)?;
+        self.note_newest_key(name, key.der_bytes())?;
         Ok(dir)
     }
 
@@ -187,7 +197,7 @@ impl Authority {
     pub fn certify(&self, name: &CertificateName, key: [u8; 65]) -> anyhow::Result<String> {
         // Record `key` before signing. If this call then fails and the owner of the key retries, `holder`
         // recognises it as the same owner.
-        write(&self.newest_key(name), &hex(&key), PUBLIC)?;
+        self.note_newest_key(name, &key)?;
         let now = SystemTime::now();
         self.sign(name, &PublicKey(key.into(), KEY_ALGORITHM), now..now + VALID_FOR)
     }
@@ -200,8 +210,7 @@ impl Authority {
     /// Fails if the authority cannot be read.
     pub fn holder(&self, name: &CertificateName, key: [u8; 65]) -> anyhow::Result<Holder> {
         if self.has_issued(name)? {
-            let newest = self.newest_key(name);
-            let is_newest = newest.exists() && read(&newest)? == hex(&key);
+            let is_newest = self.keys_of(name)?.last() == Some(&hex(&key));
             return Ok(if is_newest { Holder::ThisKey } else { Holder::Another });
         }
         Ok(if self.certificates(REVOKED_DIR, Some(name))?.is_empty() {
@@ -217,8 +226,104 @@ impl Authority {
         Ok((tls::read(&self.dir.join(CA_FILE))?.remove(0), tls::read(&self.dir.join(CA_KEY_FILE))?.remove(0)))
     }
 
-    fn newest_key(&self, name: &CertificateName) -> PathBuf {
-        self.dir.join(ISSUED_DIR).join(format!("{name}.newest"))
+    fn keys_file(&self, name: &CertificateName) -> PathBuf {
+        self.dir.join(ISSUED_DIR).join(format!("{name}.{KEYS_SUFFIX}"))
+    }
+
+    /// The public keys that an owner has had, the newest last.
+    fn keys_of(&self, name: &CertificateName) -> anyhow::Result<Vec<String>> {
+        let file = self.keys_file(name);
+        Ok(if file.exists() { read(&file)?.lines().map(str::to_owned).collect() } else { Vec::new() })
+    }
+
+    fn note_newest_key(&self, name: &CertificateName, key: &[u8]) -> anyhow::Result<()> {
+        let mut keys = self.keys_of(name)?;
+        keys.push(hex(key));
+        keys.dedup();
+        write(&self.keys_file(name), &keys.join("\n"), PUBLIC)
+    }
+
+    /// Returns the files that all copies of the CA share, by their paths in its directory. This includes its
+    /// private key. Returns nothing if that key is not on this machine.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the authority cannot be read.
+    pub fn shared_files(&self) -> anyhow::Result<BTreeMap<String, String>> {
+        if !self.has_key() {
+            return Ok(BTreeMap::new());
+        }
+        let mut paths = Vec::from([CA_FILE, CA_KEY_FILE].map(str::to_owned));
+        for dir in SHARED_DIRS.into_iter().filter(|dir| self.dir.join(dir).exists()) {
+            for file in fs::read_dir(self.dir.join(dir))? {
+                paths.extend(
+                    Some(format!("{dir}/{}", file?.file_name().display())).filter(|it| is_record(it)),
+                );
+            }
+        }
+        paths.into_iter().map(|path| Ok((path.clone(), read(&self.dir.join(path))?))).collect()
+    }
+
+    /// Adds the [shared files](Self::shared_files) of another copy to this one, which is made if it does not
+    /// exist. A revocation is never undone. Does nothing if the files are of another CA, or if an
+    /// administrator has taken the key off this machine.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the authority cannot be read or written.
+    pub fn merge(&self, theirs: &BTreeMap<String, String>) -> anyhow::Result<()> {
+        let Some((certificate, key)) = theirs.get(CA_FILE).zip(theirs.get(CA_KEY_FILE)) else {
+            return Ok(());
+        };
+        if !self.dir.exists() {
+            // The directory appears whole, because one without a key would be left alone.
+            let new = Self::at(&self.dir.with_extension("new"));
+            SHARED_DIRS.iter().try_for_each(|dir| make_private_dir(&new.dir.join(dir)))?;
+            write(&new.dir.join(CA_FILE), certificate, PUBLIC)?;
+            write(&new.dir.join(CA_KEY_FILE), key, PRIVATE)?;
+            new.merge(theirs)?;
+            new.write_revoked()?;
+            return fs::rename(&new.dir, &self.dir)
+                .with_context(|| format!("cannot create {}", self.dir.display()));
+        }
+        let own = self.shared_files()?;
+        if own.get(CA_KEY_FILE) != Some(key) {
+            return Ok(());
+        }
+        let mut has_revoked = false;
+        for (path, text) in theirs.iter().filter(|(path, _)| is_record(path)) {
+            let (dir, file) = path.split_once('/').unwrap_or_default();
+            let is_newer = match own.get(path) {
+                None => dir != ISSUED_DIR || !self.dir.join(REVOKED_DIR).join(file).exists(),
+                Some(own) => file.ends_with(KEYS_SUFFIX) && (text.len(), text) > (own.len(), own),
+            };
+            if is_newer {
+                make_private_dir(&self.dir.join(dir))?;
+                write(&self.dir.join(path), text, PUBLIC)?;
+                has_revoked |= dir == REVOKED_DIR;
+            }
+            if dir == REVOKED_DIR && self.dir.join(ISSUED_DIR).join(file).exists() {
+                fs::remove_file(self.dir.join(ISSUED_DIR).join(file))?;
+            }
+        }
+        if has_revoked { self.write_revoked() } else { Ok(()) }
+    }
+
+    /// Renews a certificate for a caller that cannot prove who it is, because its certificate has expired.
+    /// The result is useless without the private key. A certificate that is not due is not signed again.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the certificate is unknown, revoked or replaced.
+    pub fn extend_if_due(&self, name: &CertificateName, serial: &[u8]) -> anyhow::Result<String> {
+        let verifier = tls::verifier(tls::read_roots(&self.dir.join(CA_FILE))?, Vec::new())?;
+        let record = self.record(ISSUED_DIR, name, serial);
+        let known =
+            tls::read::<CertificateDer<'_>>(&record).ok().and_then(|it| tls::validity(&*verifier, &it).ok());
+        match known.is_some_and(|known| known.ends > SystemTime::now() + known.lifetime / 3) {
+            true => read(&record),
+            false => self.extend(name, serial),
+        }
     }
 
     /// Renews an unrevoked certificate of `name`, and returns the new certificate in PEM format. It has the
@@ -235,8 +340,7 @@ impl Authority {
         let verifier = tls::verifier(tls::read_roots(&self.dir.join(CA_FILE))?, Vec::new())?;
         let key =
             PublicKey::of(&chain[0]).with_context(|| format!("{} has no ECDSA key", record.display()))?;
-        let newest = self.newest_key(name);
-        let is_replaced = newest.exists() && read(&newest)? != hex(key.der_bytes());
+        let is_replaced = self.keys_of(name)?.last().is_some_and(|newest| *newest != hex(key.der_bytes()));
         ensure!(!is_replaced, "{name} has got a new key; copy its new files to the node");
         let now = SystemTime::now();
         self.sign(name, &key, now..now + tls::validity(&*verifier, &chain)?.lifetime)
@@ -375,6 +479,17 @@ impl Authority {
         };
         write(&self.dir.join(REVOKED_FILE), &list.signed_by(&self.issuer()?)?.pem()?, PUBLIC)
     }
+}
+
+/// Whether `path` names a finished file directly in one of [`SHARED_DIRS`].
+fn is_record(path: &str) -> bool {
+    path.split_once('/').is_some_and(|(dir, file)| {
+        SHARED_DIRS.contains(&dir)
+            && !file.is_empty()
+            && !file.contains('/')
+            && !file.starts_with('.')
+            && !file.ends_with(".new")
+    })
 }
 
 /// The name in the certificate of a node.

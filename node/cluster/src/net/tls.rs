@@ -322,6 +322,22 @@ impl Tls {
     }
 }
 
+/// Returns the name and the serial number of the certificate in `dir`, if it is of that directory's CA and
+/// has expired.
+pub(crate) fn expired(dir: &Path) -> Option<(CertificateName, Vec<u8>)> {
+    let chain = read::<CertificateDer<'_>>(&dir.join(CERTIFICATE_FILE)).ok()?;
+    let verifier = verifier(read_roots(&dir.join(CA_FILE)).ok()?, Vec::new()).ok()?;
+    validity(&*verifier, &chain).ok().filter(|validity| validity.ends <= SystemTime::now())?;
+    Some((name_in(&chain[0])?, serial(&chain[0]).ok()?))
+}
+
+/// Replaces the certificate in `dir`, if the new one matches the key and the CA.
+pub(crate) fn replace(dir: &Path, certificate: &str) -> anyhow::Result<()> {
+    let parsed = CertificateDer::from_pem_slice(certificate.as_bytes())?;
+    Credentials::with(dir, vec![parsed]).context("the renewed certificate is refused")?;
+    write(&dir.join(CERTIFICATE_FILE), certificate, PUBLIC)
+}
+
 /// Identifies the peer of a completed handshake by its certificate. The caller must subscribe to `current`
 /// before the handshake, so that no change of the certificate files is missed.
 fn secured<S>(stream: TlsStream<S>, current: watch::Receiver<Arc<Credentials>>) -> io::Result<Secured<S>> {

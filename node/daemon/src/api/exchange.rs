@@ -205,6 +205,10 @@ impl Parts {
         let here = self.raft.id().0;
         let Some(own) = verdict.nodes.iter().find(|node| node.node_id == here) else { return };
         self.own_addresses.set_last_resort(self.config.samba.is_some() && verdict.is_last_resort(own));
+        if let Some(service) = self.smb_service.get() {
+            let ahead_ms = verdict.nodes.iter().map(|node| node.clock_ahead_ms).fold(0, i64::min);
+            service.note_slowest_clock(Duration::from_millis(ahead_ms.unsigned_abs()));
+        }
         let differences = self.reports.current().differences;
         let shares_of = |topic: Topic| {
             let of_topic = differences.iter().filter(|difference| topic.is_of(&difference.finding));

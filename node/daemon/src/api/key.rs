@@ -19,7 +19,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// cost of scanning in a cluster with very many opens.
 const SCAN_PAUSE_PER_OPEN: Duration = Duration::from_micros(100);
 
-const HOW_TO_GET_KEY: &str = "run `holdfast token create file-server` on the machine with the certificate authority, and `holdfast join` on each other file server";
+const HOW_TO_GET_KEY: &str = "run `holdfast token create file-server` on a file server that has the key, and `holdfast join` on each other one";
 
 /// Creates this node's authenticator. A missing key does not keep the sidecar from starting and voting.
 pub(crate) fn authenticator(config: &Config) -> Arc<Authenticator> {

@@ -25,9 +25,9 @@ const ACCOUNTS_DIFFER: &str =
 /// authentication tag over these two ids. Since TLS verifies who the sender is, no other node can replay that
 /// proof.
 #[derive(Clone, Copy)]
-struct Route {
-    from: NodeId,
-    to: NodeId,
+pub(super) struct Route {
+    pub(super) from: NodeId,
+    pub(super) to: NodeId,
 }
 
 impl Route {
@@ -35,11 +35,11 @@ impl Route {
         [self.from.0, self.to.0].map(u64::to_le_bytes).concat()
     }
 
-    fn proof(self, authenticator: &Authenticator) -> Vec<u8> {
+    pub(super) fn proof(self, authenticator: &Authenticator) -> Vec<u8> {
         authenticator.tag(PURPOSE, &self.bytes())
     }
 
-    fn is_from_file_server(self, authenticator: &Authenticator, proof: &[u8]) -> bool {
+    pub(super) fn is_from_file_server(self, authenticator: &Authenticator, proof: &[u8]) -> bool {
         authenticator.is_authentic(PURPOSE, &self.bytes(), proof)
     }
 }

@@ -18,7 +18,7 @@ use cluster::net::pki::{Authority, Holder, node_certificate};
 use cluster::net::tls::{CA_FILE, REVOKED_FILE};
 use cluster::raft::RaftNode;
 use proto::join::{Applicant, Refusal, Request, Response};
-use proto::pb::join::v1::{Grant, Node, Preview, Site, Welcome};
+use proto::pb::join::v1::{Expired, Grant, Node, Preview, Site, Welcome};
 use proto::pb::ops::v1::change_nodes_request::Change;
 use proto::pb::ops::v1::{ChangeNodesRequest, NewNode};
 use statedb::State;
@@ -78,13 +78,16 @@ pub(crate) async fn run(parts: Arc<Parts>, mut calls: mpsc::Receiver<Call>) {
             warn!(error, "failed to record the members in node.toml; retrying");
         }
         admission.failure = failure;
-        if let Some(Call { request, respond }) = call {
-            let refusal = |error: anyhow::Error| {
-                error.downcast().unwrap_or_else(|error| Refusal::Final(format!("{error:#}")))
-            };
-            // Ignore a failure to respond. If the joining machine has disconnected, it can repeat its
-            // request.
-            let _ = respond.send(Response(admission.admit(request).await.map_err(refusal)));
+        let refusal = |error: anyhow::Error| {
+            error.downcast().unwrap_or_else(|error| Refusal::Final(format!("{error:#}")))
+        };
+        // Ignore a failure to respond. If the machine has disconnected, it can repeat its request.
+        match call {
+            Some(Call::Join(request, respond)) => {
+                _ = respond.send(Response(admission.admit(request).await.map_err(refusal)))
+            }
+            Some(Call::Renew(expired, respond)) => _ = respond.send(admission.renew(expired).await),
+            None => {}
         }
     }
 }
@@ -131,6 +134,12 @@ impl Admission {
         self.recorded = nodes;
         self.is_founding = false;
         Ok(())
+    }
+
+    async fn renew(&self, Expired { node_id, serial }: Expired) -> anyhow::Result<String> {
+        ensure!(self.raft.members().get(node_id).is_some(), "node {node_id} is not a member");
+        let name = node_certificate(node_id);
+        self.blocking(move |config| Authority::beside(&config.node.tls).extend_if_due(&name, &serial)).await
     }
 
     async fn admit(&self, request: Request) -> anyhow::Result<Grant> {

@@ -186,7 +186,7 @@ impl Founding {
 /// The path of the file that reserves a node id for a file server. It is kept with the CA rather than in the
 /// Raft log, where a voter could forge it.
 pub(super) fn reservation(config: &Config, id: u64) -> PathBuf {
-    Authority::beside(&config.node.tls).dir().join(format!("reserved/{id}"))
+    Authority::beside(&config.node.tls).dir().join(cluster::net::pki::RESERVED_DIR).join(id.to_string())
 }
 
 /// Writes a marker that says that the setup of the first node is not finished. `path` is the node's

@@ -41,6 +41,8 @@ pub struct Inspection {
     pub is_invalid: bool,
     /// The shares whose file ids change with each mount, with the remedies.
     pub unstable_file_ids: Vec<String>,
+    /// The shares that would lose updates with all nodes active, with the remedy.
+    pub incoherent_caches: Vec<String>,
     /// The problems of shares that the setup's lines for `smb.conf` do not address.
     pub share_problems: Vec<Problem>,
     /// Whether a move from CTDB is ahead, during whose outage the shares can still be changed.
@@ -82,6 +84,7 @@ impl Inspection {
             unchecked,
             is_invalid: false,
             unstable_file_ids: on_storage.iter().filter_map(Recognised::unstable_file_ids).collect(),
+            incoherent_caches: on_storage.iter().filter_map(Recognised::incoherent_caches).collect(),
             share_problems: problems
                 .filter(|problem| !matches!(problem, Problem::WrongOption { .. }))
                 .collect(),

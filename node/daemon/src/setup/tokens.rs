@@ -139,7 +139,7 @@ impl<'a> Tokens<'a> {
         let authority = Authority::beside(&config.node.tls);
         ensure!(
             authority.has_key(),
-            "cannot find the key of the certificate authority in {}: run this command as root, on the node where `holdfast init` ran",
+            "cannot find the key of the certificate authority in {}: run this command as root, on a file server",
             authority.dir().display()
         );
         Ok(Self { config, authority })
