@@ -85,7 +85,9 @@ pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
     let config = &founding.config;
     init.require_to_fit(config)?;
     if let Some(samba) = &config.samba {
-        init.preflight.run(samba, None).context("nothing was written")?;
+        init.preflight
+            .run(samba, None, init.topology == Some(Topology::AllActive))
+            .context("nothing was written")?;
     }
     if !init.from_ctdb {
         check_public_addresses(config)?;
@@ -206,7 +208,7 @@ fn invitation(config: &Config, file_servers: u32) -> anyhow::Result<String> {
         anyhow::Ok(token::command(&token))
     };
     Ok(format!(
-        "\nA failover needs three nodes. On {} file server, run:\n\n    {}\n\nOn a machine that only votes, run:\n\n    {}\n\nKeep the tokens secret. They expire in a day. `holdfast token create` makes one for another machine.\nOnly this machine can admit others. After the last one has joined, run `holdfast backup` here.\n",
+        "\nA failover needs three nodes. On {} file server, run:\n\n    {}\n\nOn a machine that only votes, run:\n\n    {}\n\nKeep the tokens secret. They expire in a day. `holdfast token create` makes one for another machine.\nAfter the last one has joined, run `holdfast backup` on a file server.\n",
         if file_servers == 1 { "the second" } else { "each other" },
         command(Role::FileServer, file_servers)?,
         command(Role::Voter, 1)?,

@@ -29,8 +29,17 @@ pub(super) struct Preflight {
 
 impl Preflight {
     /// Prints what is wrong or unchecked, and fails if there is a problem. The first node has no `preview`.
-    pub(super) fn run(&self, samba: &SambaConfig, preview: Option<&Preview>) -> anyhow::Result<()> {
-        let mut findings = judge(&Inspection::of(samba), preview);
+    /// `is_all_active` says whether the first node is set up to serve its shares together with the others.
+    pub(super) fn run(
+        &self,
+        samba: &SambaConfig,
+        preview: Option<&Preview>,
+        is_all_active: bool,
+    ) -> anyhow::Result<()> {
+        let own = Inspection::of(samba);
+        // This costs data and not only handles, so no option overrides it.
+        ensure!(!is_all_active || own.incoherent_caches.is_empty(), own.incoherent_caches.join("\n"));
+        let mut findings = judge(&own, preview);
         let shim = std::env::var_os("HOLDFAST_SHIM").map_or_else(|| SHIM.into(), PathBuf::from);
         if shim.exists() {
             findings.smbd(samba, &shim);
