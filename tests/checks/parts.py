@@ -140,6 +140,7 @@ def release_tests():
     yield "smbtorture-cluster", [reclaim_tests("--site cluster --samba 4.25 --jobs 4")]
     yield "chaos", [chaos("pair", 10, 1), chaos("cluster", 6, 1), chaos("pair", 5, 1, "--upgrade")]
     yield "busy-clients", [busy_clients(f"--site {site} --samba 4.25 --rounds 2") for site in SITES]
+    yield "site-faults", [chaos(site, 4, 1, "--only outage,all-in-turn") for site in SITES]
     yield "gray-faults", [chaos(site, 4, 1, "--gray") for site in SITES]
     yield "real-storage", [chaos("cluster", 3, 1, f"--storage {kind}") for kind in ["cephfs", "glusterfs"]]
     yield "manual-sample", [

@@ -1034,6 +1034,12 @@ impl Cluster {
         self.lose_page_cache_of(|_| true)
     }
 
+    /// Kills a node, and empties its `memory_dir`, so that it may have lost entries that it has acknowledged.
+    pub fn crash(&mut self, node: usize) -> Result<()> {
+        self.kill(node)?;
+        Ok(fs::remove_dir_all(self.memory.path().join(format!("node{node}")))?)
+    }
+
     /// Empties every node's `memory_dir`. Kill all nodes before calling this.
     pub fn lose_memory_dirs(&self) -> Result<()> {
         Ok(fs::read_dir(self.memory.path())?.try_for_each(|dir| fs::remove_dir_all(dir?.path()))?)

@@ -45,6 +45,7 @@ use anyhow::{Result, bail};
 use futures::{StreamExt, future::join_all, stream};
 use nix::{sys::signal::Signal, unistd::User};
 use proto::pb::ops::v1::StatusResponse;
+use rand::{SeedableRng, rngs::StdRng, seq::SliceRandom};
 use tokio::{net::TcpStream, task::JoinHandle, time};
 
 pub use excuse::Excuse;
@@ -66,7 +67,7 @@ use crate::{
     cluster::{Cluster, ClusterOptions, Clustering, Release, node_id},
     cluster_fs::FsKind,
     samba::{DurabilityMode, SHARE},
-    smb_client::{Client, CreateRequest},
+    smb_client::{Client, CreateRequest, Session},
     volume::FileSystem,
 };
 
@@ -216,7 +217,8 @@ impl Chaos {
         }
         options.cluster.wires |= options.only.contains(&Fault::LargePackets);
         let has_machines = options.cluster.fs.is_some() || !options.cluster.machines.is_empty();
-        options.cluster.wires |= options.only.contains(&Fault::OneWay) && !has_machines;
+        options.cluster.wires |=
+            [Fault::OneWay, Fault::Outage].iter().any(|it| options.only.contains(it)) && !has_machines;
         let are_all_active = options.cluster.clusterd && options.cluster.clustering == Clustering::Ctdb;
         options.cluster.smbd.shares_apart.extend(are_all_active.then(|| shared_database::SHARE.to_owned()));
         options.cluster.log_pipes |= options.only.contains(&Fault::BlockedLog);
@@ -411,6 +413,7 @@ impl Chaos {
         let leader = if self.options.cluster.protected { self.cluster.leader().await? } else { serving };
         Ok(match round.fault {
             Fault::Leader => (vec![leader], "leads"),
+            Fault::AllInTurn => (self.cluster.members(), "all"),
             Fault::TwoNodes | Fault::OneWay => {
                 (vec![serving, (serving + 1) % self.cluster.len()], "serves, and the next")
             }
@@ -446,9 +449,17 @@ impl Chaos {
 
     /// Injects the fault, and waits until all clients have their opens back.
     async fn inject_and_wait(&mut self, round: Round, victims: &[usize]) -> Result<()> {
+        let witness = match round.fault {
+            Fault::Sidecar => {
+                Client::new(self.cluster.credentials()).connect(self.shared.nodes[victims[0]]).await.ok()
+            }
+            _ => None,
+        };
         let mut injected = self.inject(round, victims).await?;
         match round.fault {
-            Fault::Pause | Fault::CutOff => {
+            Fault::Outage => self.outage(round, victims[0]).await?,
+            Fault::AllInTurn => self.restart_all_in_turn(round).await?,
+            Fault::Pause | Fault::CutOff | Fault::Sidecar => {
                 time::sleep(TIMEOUT).await;
                 self.shared.set_suspects(victims);
             }
@@ -495,7 +506,69 @@ impl Chaos {
         let (at, displaced) = injected;
         self.all("all clients back", |states| has_come_back(states, at, &displaced)).await;
         self.say(format!("             all are back after {:.3} s", at.elapsed().as_secs_f64()));
+        match witness {
+            Some(session) => self.expect_silence(victims[0], &session).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Waits until `node` is declared down, and checks that no signal makes its `smbd` respond to `session`.
+    async fn expect_silence(&mut self, node: usize, session: &Session) -> Result<()> {
+        let is_down =
+            |status: &StatusResponse| status.nodes.iter().any(|it| it.node_id == node_id(node) && !it.up);
+        let other = self.cluster.members().into_iter().find(|other| *other != node).unwrap_or(node);
+        self.cluster.wait_until("the declaration", other, is_down).await?;
+        self.cluster.smbd(node).resume();
+        if let Ok(Ok(())) = time::timeout(TIMEOUT, session.echo()).await {
+            let what = format!("node {node} responds although it was declared down");
+            self.shared.oracle.violation(ViolationKind::OwnedTwice, what, None);
+        }
         Ok(())
+    }
+
+    /// Carries out [`Fault::Outage`]. The links of `late` return last.
+    async fn outage(&mut self, round: Round, late: usize) -> Result<()> {
+        let incarnations =
+            |status: StatusResponse| Vec::from_iter(status.nodes.iter().map(|it| (it.incarnation, it.up)));
+        let before = incarnations(self.cluster.status(late).await?);
+        let members = self.cluster.members();
+        let links = members.iter().flat_map(|from| members.iter().map(move |to| (*from, *to)));
+        let links = Vec::from_iter(links.filter(|(from, to)| from != to));
+        links.iter().for_each(|&(from, to)| self.cluster.drop_packets(from, to, true));
+        let timeout = Duration::from_millis(self.options.cluster.timing.node_down_after_ms);
+        for (pause, is_late) in [(timeout + round.after, false), (round.meanwhile.min(timeout), true)] {
+            time::sleep(pause).await;
+            self.cluster.smbd(late).resume();
+            let mended = links.iter().filter(|(from, to)| [*from, *to].contains(&late) == is_late);
+            mended.for_each(|&(from, to)| self.cluster.drop_packets(from, to, false));
+        }
+        time::sleep(timeout).await;
+        let after =
+            incarnations(self.cluster.wait_until("a quorum", late, |status| status.has_quorum).await?);
+        if after != before {
+            let what = format!("an outage has ended an smbd: {before:?} became {after:?}");
+            self.shared.oracle.violation(ViolationKind::FalseAlarm, what, None);
+        }
+        Ok(())
+    }
+
+    /// Carries out [`Fault::AllInTurn`].
+    async fn restart_all_in_turn(&mut self, round: Round) -> Result<()> {
+        let mut random = StdRng::seed_from_u64(round.aim as u64);
+        let mut order = self.cluster.members();
+        for starts in [false, true] {
+            order.shuffle(&mut random);
+            self.say(format!("             {} {order:?}", if starts { "started" } else { "killed" }));
+            for &node in &order {
+                if starts {
+                    self.cluster.start_sidecar(node)?
+                } else {
+                    self.cluster.kill(node)?
+                }
+                time::sleep(round.meanwhile / 4).await;
+            }
+        }
+        self.cluster.start_all().await
     }
 
     /// Chooses the node that the clients of `victims` will try first when they reconnect. With separate SMB
@@ -536,7 +609,12 @@ impl Chaos {
         });
         let stays = matches!(
             round.fault,
-            Fault::Child | Fault::Restart | Fault::SlowStorage | Fault::SidecarForAMoment
+            Fault::Child
+                | Fault::Restart
+                | Fault::SlowStorage
+                | Fault::SidecarForAMoment
+                | Fault::Outage
+                | Fault::AllInTurn
         );
         self.move_addresses(round, if stays { &[] } else { victims });
         let mut displaced: Vec<usize> = there.iter().map(|(client, _)| *client).collect();
@@ -574,6 +652,9 @@ impl Chaos {
                 // reconnect.
                 displaced.clear();
             }
+            // These have several steps, which `inject_and_wait` takes.
+            Fault::Outage => displaced.clear(),
+            Fault::AllInTurn => {}
             Fault::Pause => self.cluster.pause(victims[0]),
             Fault::CutOff => self.cluster.cut_off(victims[0]),
             Fault::StorageLink => self.cluster.fs().cut_storage_link(victims[0], true),
@@ -713,6 +794,12 @@ impl Chaos {
                 }
                 time::sleep(LOOK_INTERVAL).await;
             }
+        }
+        if round.fault == Fault::Sidecar {
+            // The waiting `smbd` ends when its sidecar learns that it was declared down.
+            self.cluster.start_sidecar(victims[0])?;
+            wait::try_until!(self.cluster.smbd_mut(victims[0]).has_ended(), "the end of the waiting smbd")?;
+            self.shared.set_suspects(&[]);
         }
         if round.fault.is_of_storage() {
             self.cluster.rejoin(victims[0]);

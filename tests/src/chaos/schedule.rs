@@ -41,7 +41,8 @@ pub enum Fault {
     /// SIGTERM of `smbd`, which is then started again. This imitates a restart by an administrator.
     #[display("smbd restarted (SIGTERM)")]
     Restart,
-    /// SIGKILL of the sidecar. The sidecar stays down for so long that `smbd` has to stop serving.
+    /// SIGKILL of the sidecar. The sidecar stays down until the others have taken over. `smbd` then gets
+    /// stray signals, and must not respond.
     #[display("sidecar alone")]
     Sidecar,
     /// SIGKILL of the sidecar, which is started again at once.
@@ -67,6 +68,13 @@ pub enum Fault {
     /// For eight seconds, the packets from one node to the next node are dropped. Needs --site cluster.
     #[display("link down in one direction")]
     OneWay,
+    /// All nodes are cut off from each other for longer than a lease, and one of them for longer still. No
+    /// `smbd` may end.
+    #[display("outage of the network")]
+    Outage,
+    /// SIGKILL of all nodes in a random order. They start again in another random order.
+    #[display("all nodes, in turn")]
+    AllInTurn,
     /// The links of a node drop large packets. Heartbeats still arrive.
     #[display("large packets dropped")]
     LargePackets,
@@ -186,7 +194,7 @@ impl Fault {
     /// Whether this fault may lead to the death of an `smbd` process, either directly or because the node
     /// self-fences.
     pub(super) fn may_kill_smbd(self) -> bool {
-        !matches!(self, Self::Drain | Self::DrainTwice | Self::Move | Self::Upgrade)
+        !matches!(self, Self::Drain | Self::DrainTwice | Self::Move | Self::Upgrade | Self::Outage)
     }
 
     /// Whether only the sidecar fails.
@@ -236,10 +244,7 @@ pub(super) fn schedule(seed: u64, rounds: usize, only: &[Fault]) -> Vec<Round> {
         if deck.is_empty() {
             let wanted = Fault::DECK.iter().filter(|(fault, _)| is_wanted(*fault));
             deck = wanted.flat_map(|&(fault, times)| [fault].repeat(times)).collect();
-            deck.extend(
-                only.iter()
-                    .filter(|fault| fault.is_gray() || fault.is_of_storage() || **fault == Fault::OneWay),
-            );
+            deck.extend(only.iter().filter(|fault| !Fault::usual().contains(fault)));
             deck.shuffle(&mut rng);
         }
         let drawn = deck.pop().expect("it was just filled");

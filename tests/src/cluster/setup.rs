@@ -43,10 +43,15 @@ impl Cluster {
     }
 
     /// Adds `node` to the cluster without starting it. `node` must be the next
-    /// [spare](ClusterOptions::spares) node. Node 0 must run, because only that node can admit others.
+    /// [spare](ClusterOptions::spares) node. Node 0 admits it.
     pub async fn add_node(&mut self, node: usize) -> Result<()> {
+        self.add_node_through(0, node).await
+    }
+
+    /// Like [`Self::add_node`], with a token of the node `through`.
+    pub async fn add_node_through(&mut self, through: usize, node: usize) -> Result<()> {
         let role = if self.file_servers().contains(&node) { "file-server" } else { "voter" };
-        let created = self.run(0, &["token", "create", role, "--output", "json"]).await?;
+        let created = self.run(through, &["token", "create", role, "--output", "json"]).await?;
         let created: serde_json::Value = serde_json::from_str(&created)?;
         self.set_up(node, &["join", created["token"].as_str().context("no token was printed")?]).await?;
         let id = node::config::Config::load(self.config_file(node))?.node.id;

@@ -1,0 +1,159 @@
+//! A machine without power, whose management controller has none either.
+
+use std::sync::Arc;
+
+use harness::benchmark::TenFiles;
+use harness::linux::{Guest, Kernel};
+use harness::machines::Machine;
+use tempfile::TempDir;
+
+use crate::prelude::*;
+use crate::real_storage::Logged;
+
+/// Lets an ordinary file answer the requests of a watchdog. It resets nothing.
+const HARMLESS_WATCHDOG: &str = r#"
+    #include <linux/watchdog.h>
+    #include <sys/syscall.h>
+    #include <unistd.h>
+    int ioctl(int fd, unsigned long request, void *argument) {
+        if (request == WDIOC_GETSUPPORT) return *(unsigned *)argument = WDIOF_MAGICCLOSE, 0;
+        return request == WDIOC_SETTIMEOUT ? 0 : syscall(SYS_ioctl, fd, request, argument);
+    }"#;
+
+/// The pair, with a management controller that reports its status, but cannot switch.
+struct Site {
+    cluster: Logged,
+    machines: Vec<Arc<Machine>>,
+    dir: TempDir,
+    _library: Preload,
+}
+
+impl Site {
+    /// `more` gives the further fences of a node from the directory and the node's host name.
+    async fn start(options: ClusterOptions, more: impl Fn(&Path, &str) -> String) -> Self {
+        let machines = Vec::from_iter((0..3).map(|_| Arc::new(Machine::separate())));
+        let (dir, library) = (tempfile::tempdir().unwrap(), Preload::compile(HARMLESS_WATCHDOG).unwrap());
+        let (agent, program) = (dir.path().join("fence_ipmilan"), dir.path().join("holdfast"));
+        write_program(&agent, "grep -q action=reboot && sleep 500; true");
+        let holdfast = harness::shipped("holdfast").unwrap_or(PROGRAM.into());
+        write_program(&program, &format!("LD_PRELOAD={} exec {holdfast:?} \"$@\"", library.variable().1));
+        for host in machines.iter().map(|machine| machine.sh("hostname")) {
+            let file = dir.path().join(&host);
+            fs::write(&file, format!("agent={}\n{}", agent.display(), more(dir.path(), &host))).unwrap();
+            set_mode(&file, 0o600);
+        }
+        let storage = Some(format!("kind = 'fence-agent'\nagents_dir = {:?}", dir.path()));
+        let options = ClusterOptions { storage, release: Release::Build(program), ..options.on(&machines) };
+        Self { cluster: Logged(Cluster::start(options).await.unwrap()), machines, dir, _library: library }
+    }
+}
+
+fn harmless_watchdog(dir: &Path, host: &str) -> String {
+    let device = dir.join(format!("{host}.watchdog"));
+    fs::write(&device, "").unwrap();
+    format!("agent=watchdog\ndevice={}", device.display())
+}
+
+/// Pulls the plug of the serving node, and returns how long it took until its handles were back.
+async fn pull_the_plug(site: &mut Site) -> Duration {
+    let cluster = &mut site.cluster.0;
+    cluster.wait_until("a green status", 1, |it| it.is_protected && it.warnings.is_empty()).await.unwrap();
+    let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+    let began = Instant::now();
+    site.machines[0].unplug();
+    cluster.crash(0).unwrap();
+    assert_eq!(files.move_to(cluster, 1).await.unwrap().0, 10);
+    eprintln!("the handles are back after {:.1?}", began.elapsed());
+    began.elapsed()
+}
+
+#[test(Samba, Networks, Long)]
+fn a_watchdog_saves_the_handles_of_a_machine_without_power() {
+    in_network(async {
+        let mut site = Site::start(pair(), harmless_watchdog).await;
+        assert!(pull_the_plug(&mut site).await >= Duration::from_secs(22), "it may not have been reset yet");
+        // A sidecar that is stopped leaves no watchdog running.
+        let device = site.dir.path().join(site.machines[1].sh("hostname") + ".watchdog");
+        site.cluster.0.stop_sidecar(1).await.unwrap();
+        assert!(fs::read_to_string(device).unwrap().ends_with(".V"));
+    });
+}
+
+#[test(Samba, Networks, Manual)]
+fn the_next_agent_is_tried_if_one_hangs() {
+    in_network(async {
+        pull_the_plug(&mut Site::start(pair(), |_, _| "agent=cat".to_owned()).await).await;
+    });
+}
+
+#[test(Samba, Networks, Long)]
+fn the_status_warns_if_the_only_fence_is_a_management_controller_or_the_watchdog_is_missing() {
+    in_network(async {
+        for (more, warning) in [
+            ("", "only through that machine's management controller"),
+            ("agent=watchdog\ndevice=/nowhere", "does not run"),
+        ] {
+            let mut site = Site::start(pair(), |_, _| more.to_owned()).await;
+            site.cluster.0.wait_for_warning(1, warning).await.unwrap();
+        }
+    });
+}
+
+/// Node 0 moves into a guest, whose kernel has a real watchdog. Its storage is a disk that can hang.
+#[test(Samba, Networks, Linux("current"), Manual, Alone)]
+fn a_watchdog_resets_only_a_machine_without_a_lease_whose_writes_hang() {
+    /// Longer than the lease and the timeout of the watchdog together.
+    const OUTAGE: Duration = Duration::from_secs(27);
+    in_network(async {
+        let Site { cluster: Logged(cluster), machines, dir, _library } =
+            &mut Site::start(separate(), harmless_watchdog).await;
+        cluster.kill(0).unwrap();
+        machines[0].unplug();
+        let guest = Guest::boot(Kernel::Current).await.unwrap();
+        let (host, address) = (machines[0].sh("hostname"), machines[0].address());
+        let (config, smb_conf) = (cluster.config_file(0), cluster.smbd(0).config_file());
+        let (holdfast, shim) =
+            (harness::shipped("holdfast").unwrap_or(PROGRAM.into()), harness::shim().unwrap());
+        let copied = [config.parent().unwrap().parent().unwrap(), cluster.site().dir(), dir.path()]
+            .map(Path::to_owned);
+        let run_dir = node::config::Config::load(config).unwrap().samba.unwrap().run_dir;
+        let script = format!(
+            r#"hostname {host}; ip address add {address}/24 dev vec0; ip route replace 192.0.2.0/24 dev vec0 src {address}
+               modprobe -d "$kernel" softdog; mkdir /mnt/host /mnt/outer /mnt/inner; mount -t hostfs none /mnt/host
+               for it in {copied} {holdfast:?} {shim:?}; do test -e $it || (cd /mnt/host; cp -a --parents .$it /); done
+               mount -t tmpfs none /mnt/outer; truncate -s 64M /mnt/outer/disk; mkfs.ext4 -q /mnt/outer/disk
+               mount -o loop /mnt/outer/disk /mnt/outer; truncate -s 32M /mnt/outer/disk; mkfs.ext4 -q /mnt/outer/disk
+               echo /mnt/outer/disk /mnt/inner ext4 loop >/run/fstab; mount --bind /run/fstab /etc/fstab; mount /mnt/inner
+               printf 'agent=watchdog\ndevice=/dev/watchdog0' >{agents:?}/{host}
+               sed -i 's,^agents_dir,mounts = ["/mnt/inner"]\n&,' {config:?}
+               HOLDFAST_RUN_AS=holdfast {holdfast:?} run --config {config:?} >/dev/console 2>&1 &
+               until test -S {socket:?} && grep -q . /proc/$!/status; do sleep 1; done; sleep 3
+               LD_PRELOAD={shim:?} HOLDFAST_RUN_DIR={run_dir:?} setsid smbd -F --no-process-group -s {smb_conf:?} </dev/null >/dev/console 2>&1 &"#,
+            copied = copied.map(|path| path.display().to_string()).join(" "),
+            agents = dir.path(),
+            socket = run_dir.join(shim_protocol::SOCKET_FILE),
+        );
+        guest.sh(&script).await.unwrap();
+        let until_logged = async |text: &str, times| {
+            let logged = wait::try_until!(guest.console().matches(text).count() >= times, "{text}");
+            assert!(logged.is_ok(), "{text}:\n{}", guest.console());
+        };
+        until_logged("feeding the watchdog", 1).await;
+        until_logged("change=attach", 1).await;
+        let switch = |is_away| machines[1..].iter().for_each(|machine| machine.drop_packets(is_away));
+        let is_reset = || guest.console().contains("softdog: Initiating");
+
+        switch(true);
+        wait::let_pass("an outage of the network", OUTAGE).await;
+        switch(false);
+        until_logged("the service lease was renewed", 1).await;
+        guest.sh("fsfreeze --freeze /mnt/outer; echo data >/mnt/inner/file").await.unwrap();
+        wait::let_pass("storage that hangs", OUTAGE).await;
+        assert!(!is_reset(), "{}", guest.console());
+
+        switch(true);
+        let began = Instant::now();
+        until_logged("softdog: Initiating", 1).await;
+        assert!(began.elapsed() < Duration::from_secs(25), "the others would have taken over");
+    });
+}
