@@ -17,7 +17,7 @@ use super::unsynced::{self, Part};
 use super::{driver, files, sync, tree_connect};
 use crate::abi::smbd::{FileId, Fsp, Stat};
 
-/// What Samba has looked at since the last response.
+/// What Samba has looked at since the last response that could reveal it.
 #[derive(Default)]
 pub(super) struct Lookups {
     /// The files and directories that had unsynced changes when Samba read their metadata.
@@ -34,9 +34,19 @@ fn lookups<R>(action: impl FnOnce(&mut Lookups) -> R) -> R {
     LOOKUPS.with(|lookups| action(&mut lookups.borrow_mut()))
 }
 
-/// Forgets the lookups, and returns them. Call this for each response, and before a tree connect ends.
+/// Forgets the lookups, and returns them. Call this before a tree connect ends, and for each response that
+/// can reveal them.
 pub(super) fn take() -> Lookups {
     lookups(std::mem::take)
+}
+
+/// Call this for each other response. A listing that is still under way may have examined the files, so only
+/// those are forgotten that have been synced since.
+pub(super) fn prune() {
+    lookups(|lookups| {
+        lookups.searched = None;
+        lookups.changed.retain(|file, _| unsynced::has_client_changes(*file));
+    });
 }
 
 fn path_if_strict(fsp: Fsp) -> Option<Path> {

@@ -114,7 +114,6 @@ fn begin_response(request: tevent::Request, kind: &CStr, has_succeeded: bool) ->
     // Such a request stays incomplete until its response is released.
     let takes_error = has_succeeded && ABOUT_DATA.contains(&kind);
     let Effects { mut changed, mut revealed, response } = driver::effects(mem::take);
-    let lookups = lookups::take();
     // The states of READ, WRITE and IOCTL have their handle among the first members in all versions.
     let handle = || request.first_words(4).find_map(|word| files::handle_at(word.addr()));
     let written = [WRITE, IOCTL].contains(&kind).then(handle).flatten();
@@ -128,7 +127,9 @@ fn begin_response(request: tevent::Request, kind: &CStr, has_succeeded: bool) ->
         files::all(|all| revealed.extend(all.iter().filter(|it| it.1.is_directory()).map(|(file, _)| *file)));
     }
     if kind == QUERY_DIRECTORY || !has_succeeded {
-        revealed.extend(lookups.into_revealed());
+        revealed.extend(lookups::take().into_revealed());
+    } else {
+        lookups::prune();
     }
     let response = response
         .or_else(|| written.filter(|_| takes_error).map(|(fsp, _)| Response::through(fsp)))
