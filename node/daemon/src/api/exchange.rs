@@ -206,7 +206,9 @@ impl Parts {
         let Some(own) = verdict.nodes.iter().find(|node| node.node_id == here) else { return };
         self.own_addresses.set_last_resort(self.config.samba.is_some() && verdict.is_last_resort(own));
         if let Some(service) = self.smb_service.get() {
-            let ahead_ms = verdict.nodes.iter().map(|node| node.clock_ahead_ms).fold(0, i64::min);
+            let servers =
+                verdict.nodes.iter().filter(|node| node.report.as_ref().is_some_and(|it| it.has_samba));
+            let ahead_ms = servers.map(|node| node.clock_ahead_ms).fold(0, i64::min);
             service.note_slowest_clock(Duration::from_millis(ahead_ms.unsigned_abs()));
         }
         let differences = self.reports.current().differences;
