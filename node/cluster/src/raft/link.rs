@@ -97,12 +97,13 @@ impl Link {
             };
             if is_due {
                 let spare = match self.connect(purpose).await {
-                    Err(PeerStreamError::Refused(_) | PeerStreamError::OtherGeneration(..)) => continue,
-                    spare => spare?,
+                    // The reason for the refusal also applies to the old spare.
+                    Err(PeerStreamError::Refused(_) | PeerStreamError::OtherGeneration(..)) => None,
+                    spare => Some(spare?),
                 };
                 let mut spares = self.spares.lock();
                 spares.retain(|(of, ..)| *of != purpose);
-                spares.push_back((purpose, spare, Instant::now()));
+                spares.extend(spare.map(|spare| (purpose, spare, Instant::now())));
             }
         }
         Ok(())

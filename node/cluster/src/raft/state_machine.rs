@@ -125,7 +125,6 @@ pub struct AppliedState {
     /// For each node, the incarnation (run) of its SMB service that is up, if any. The map is kept outside
     /// `machine`, so that the liveness thread never waits for the lock of the state.
     up: Mutex<BTreeMap<NodeId, Incarnation>>,
-    newest_synced: Mutex<Option<statedb::LogId>>,
     published: broadcast::Sender<Arc<StateChange>>,
     events: Arc<EventRing>,
     observers: Vec<Arc<dyn Observer>>,
@@ -153,6 +152,8 @@ struct Machine {
     /// newest entry, and is 0 if unknown. The value changes when cluster time pauses, or when a wall clock is
     /// adjusted.
     unix_origin_ms: u64,
+    /// See [`AppliedState::newest_synced`].
+    newest_synced: Option<statedb::LogId>,
     /// The revocations of client caching that a quorum may not have synced yet ([`super::revocations`]). Each
     /// key is the inode of a file, or `None` if it is not known which files are affected. The value is the
     /// index of the newest entry that revoked caching of that file or of one of its streams.
@@ -219,9 +220,9 @@ impl AppliedState {
         }
     }
 
-    /// The newest entry that this process has applied, and that no node acknowledges before it has synced it.
+    /// The newest entry that this node has applied, and that no node acknowledges before it has synced it.
     pub(super) fn newest_synced(&self) -> Option<statedb::LogId> {
-        *self.newest_synced.lock()
+        self.machine().newest_synced
     }
 
     /// Whether an incarnation is up.
@@ -321,7 +322,6 @@ impl StateMachine {
             machine: RwLock::new(machine),
             applied: watch::Sender::new(applied),
             up,
-            newest_synced: Mutex::default(),
             published: broadcast::Sender::new(STATE_CHANGES_MAX),
             events,
             observers,
@@ -436,7 +436,7 @@ impl StateMachine {
         let log_id = state_log_id(&entry.log_id);
         let is_synced = acknowledge::always_waits_for_disk(&entry.payload);
         if is_synced {
-            *self.shared.newest_synced.lock() = Some(log_id);
+            machine.newest_synced = Some(log_id);
         }
         let outcome = match entry.payload {
             Payload::Blank => {
@@ -565,6 +565,7 @@ impl Machine {
             settings_index: None,
             time_since: Instant::now(),
             unix_origin_ms: 0,
+            newest_synced: None,
             unsynced_revocations,
         }
     }
@@ -594,7 +595,12 @@ impl Machine {
         let state = State::from_records(limits, records)
             .with_context(|| format!("the stored state in {path} is incomplete"))?;
         let membership = convert::stored_membership_from_pb(membership).with_context(undecodable)?;
-        Ok(Self { unix_origin_ms: meta.unix_origin_ms, ..Self::new(state, history, membership) })
+        let newest_synced = meta.newest_synced.map(Into::into);
+        Ok(Self {
+            unix_origin_ms: meta.unix_origin_ms,
+            newest_synced,
+            ..Self::new(state, history, membership)
+        })
     }
 
     /// The incarnations that are up, at most one for each node.
@@ -617,6 +623,7 @@ impl Machine {
             next_event: self.state.next_event(),
             membership: Some(convert::stored_membership_to_pb(&self.membership)),
             unix_origin_ms: self.unix_origin_ms,
+            newest_synced: self.newest_synced.map(Into::into),
         };
         Checkpoint { meta, state: self.state.snapshot(), history: self.history.clone() }
     }

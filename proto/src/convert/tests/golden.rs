@@ -655,6 +655,7 @@ fn every_golden_file_decodes_to_its_sample() {
     let stored =
         pb::StoredMembership { log_id: Some(pb::LogId { term: 0, index: 0 }), membership: Some(membership) };
     let meta = pb::AppliedMeta {
+        newest_synced: None,
         applied: Some(pb::LogId { term: 3, index: 99 }),
         now_ms: 12_345,
         membership: Some(stored),
@@ -662,6 +663,8 @@ fn every_golden_file_decodes_to_its_sample() {
         unix_origin_ms: 0,
     };
     check_message("AppliedMeta", "meta", &meta);
+    let newest_synced = meta.applied;
+    check_message("AppliedMeta", "meta-newest-synced", &pb::AppliedMeta { newest_synced, ..meta.clone() });
     check_message("AppliedMeta", "meta-next-event", &pb::AppliedMeta { next_event: 95, ..meta.clone() });
     let unix_origin_ms = 1_796_000_000_000;
     check_message("AppliedMeta", "meta-unix-origin", &pb::AppliedMeta { unix_origin_ms, ..meta });
