@@ -13,6 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use proto::pb::join::v1::Expired;
 use statedb::NodeId;
 use tokio::time::sleep;
@@ -39,7 +41,7 @@ pub async fn run(transport: Transport, raft: Arc<RaftNode>) {
             Some(serial) => renew(&transport, tls, raft.id(), raft.peer_client(), serial).await.err(),
             None => None,
         };
-        if failure.is_some() && tls.valid_for().is_zero() {
+        if tls::expired(tls.dir()).is_some() {
             let members = raft.members();
             let peers = members.entries().filter(|node| node.id != raft.id().0).map(|node| node.address);
             let peers = Vec::from_iter(peers);
@@ -60,19 +62,17 @@ pub async fn renew_if_expired(dir: &Path, peers: &[String]) -> anyhow::Result<()
     let Some((name, serial)) = tls::expired(dir) else { return Ok(()) };
     let Some(node_id) = name.node() else { return Ok(()) };
     let authority = Authority::beside(dir);
-    let mut results = Vec::from_iter(authority.has_key().then(|| authority.extend_if_due(&name, &serial)));
-    if !results.iter().any(Result::is_ok) {
-        let fingerprints = join::fingerprints(dir)?;
-        let signers = peers.iter().flat_map(|peer| fingerprints.iter().map(move |of_ca| (peer, *of_ca)));
-        let ask = |(peer, of_ca): (&String, _)| {
-            let (peer, expired) = (peer.clone(), Expired { node_id, serial: serial.clone() });
-            async move { join::renew(&peer, of_ca, expired).await }
-        };
-        let asked = Vec::from_iter(signers.map(ask));
-        results.extend(futures::future::join_all(asked).await);
+    let own = authority.has_key().then(|| authority.extend_if_due(&name, &serial));
+    let fingerprints = join::fingerprints(dir)?;
+    let asked = FuturesUnordered::new();
+    for peer in peers {
+        for of_ca in &fingerprints {
+            asked.push(join::renew(peer, *of_ca, Expired { node_id, serial: serial.clone() }));
+        }
     }
+    let mut results = futures::stream::iter(own).chain(asked);
     let mut failures = String::new();
-    for result in results {
+    while let Some(result) = results.next().await {
         match result.and_then(|certificate| tls::replace(dir, &certificate)) {
             Ok(()) => {
                 info!("renewed the expired certificate of this node");

@@ -210,7 +210,7 @@ impl Authority {
     /// Fails if the authority cannot be read.
     pub fn holder(&self, name: &CertificateName, key: [u8; 65]) -> anyhow::Result<Holder> {
         if self.has_issued(name)? {
-            let is_newest = self.keys_of(name)?.last() == Some(&hex(&key));
+            let is_newest = self.newest_key(name)? == Some(hex(&key));
             return Ok(if is_newest { Holder::ThisKey } else { Holder::Another });
         }
         Ok(if self.certificates(REVOKED_DIR, Some(name))?.is_empty() {
@@ -230,17 +230,23 @@ impl Authority {
         self.dir.join(ISSUED_DIR).join(format!("{name}.{KEYS_SUFFIX}"))
     }
 
-    /// The public keys that an owner has had, the newest last.
-    fn keys_of(&self, name: &CertificateName) -> anyhow::Result<Vec<String>> {
+    /// The public keys that an owner has had, the newest last, each with its rank.
+    fn keys_of(&self, name: &CertificateName) -> anyhow::Result<Vec<(u64, String)>> {
         let file = self.keys_file(name);
-        Ok(if file.exists() { read(&file)?.lines().map(str::to_owned).collect() } else { Vec::new() })
+        Ok(if file.exists() { parse_keys(&read(&file)?) } else { Vec::new() })
+    }
+
+    fn newest_key(&self, name: &CertificateName) -> anyhow::Result<Option<String>> {
+        Ok(self.keys_of(name)?.pop().map(|(_, key)| key))
     }
 
     fn note_newest_key(&self, name: &CertificateName, key: &[u8]) -> anyhow::Result<()> {
         let mut keys = self.keys_of(name)?;
-        keys.push(hex(key));
-        keys.dedup();
-        write(&self.keys_file(name), &keys.join("\n"), PUBLIC)
+        // The time orders this key after those that only other copies of the CA know.
+        let rank = keys.last().map_or(0, |(rank, _)| rank + 1).max(support::os::unix_ms());
+        keys.retain(|(_, known)| *known != hex(key));
+        keys.push((rank, hex(key)));
+        write(&self.keys_file(name), &format_keys(&keys), PUBLIC)
     }
 
     /// Returns the files that all copies of the CA share, by their paths in its directory. This includes its
@@ -265,12 +271,12 @@ impl Authority {
     }
 
     /// Adds the [shared files](Self::shared_files) of another copy to this one, which is made if it does not
-    /// exist. A revocation is never undone. Does nothing if the files are of another CA, or if an
+    /// exist. A revocation is never undone. Does nothing if an
     /// administrator has taken the key off this machine.
     ///
     /// # Errors
     ///
-    /// Fails if the authority cannot be read or written.
+    /// Fails if the files are of another CA, or if the authority cannot be read or written.
     pub fn merge(&self, theirs: &BTreeMap<String, String>) -> anyhow::Result<()> {
         let Some((certificate, key)) = theirs.get(CA_FILE).zip(theirs.get(CA_KEY_FILE)) else {
             return Ok(());
@@ -282,31 +288,33 @@ impl Authority {
             write(&new.dir.join(CA_FILE), certificate, PUBLIC)?;
             write(&new.dir.join(CA_KEY_FILE), key, PRIVATE)?;
             new.merge(theirs)?;
-            new.write_revoked()?;
             return fs::rename(&new.dir, &self.dir)
                 .with_context(|| format!("cannot create {}", self.dir.display()));
         }
         let own = self.shared_files()?;
-        if own.get(CA_KEY_FILE) != Some(key) {
-            return Ok(());
-        }
-        let mut has_revoked = false;
+        let Some(own_key) = own.get(CA_KEY_FILE) else { return Ok(()) };
+        ensure!(own_key == key, "another file server has another CA: remove the older one's directory");
         for (path, text) in theirs.iter().filter(|(path, _)| is_record(path)) {
             let (dir, file) = path.split_once('/').unwrap_or_default();
-            let is_newer = match own.get(path) {
-                None => dir != ISSUED_DIR || !self.dir.join(REVOKED_DIR).join(file).exists(),
-                Some(own) => file.ends_with(KEYS_SUFFIX) && (text.len(), text) > (own.len(), own),
+            let merged = match own.get(path) {
+                None if dir == ISSUED_DIR && self.dir.join(REVOKED_DIR).join(file).exists() => None,
+                None => Some(text.clone()),
+                Some(own) if file.ends_with(KEYS_SUFFIX) => {
+                    Some(merge_keys(own, text)).filter(|it| it != own)
+                }
+                Some(_) => None,
             };
-            if is_newer {
+            if let Some(merged) = merged {
                 make_private_dir(&self.dir.join(dir))?;
-                write(&self.dir.join(path), text, PUBLIC)?;
-                has_revoked |= dir == REVOKED_DIR;
+                write(&self.dir.join(path), &merged, PUBLIC)?;
             }
             if dir == REVOKED_DIR && self.dir.join(ISSUED_DIR).join(file).exists() {
                 fs::remove_file(self.dir.join(ISSUED_DIR).join(file))?;
             }
         }
-        if has_revoked { self.write_revoked() } else { Ok(()) }
+        // The times also show a merge that was interrupted before this step.
+        let changed_at = |name| fs::metadata(self.dir.join(name)).and_then(|it| it.modified()).ok();
+        if changed_at(REVOKED_DIR) >= changed_at(REVOKED_FILE) { self.write_revoked() } else { Ok(()) }
     }
 
     /// Renews a certificate for a caller that cannot prove who it is, because its certificate has expired.
@@ -320,7 +328,7 @@ impl Authority {
         let record = self.record(ISSUED_DIR, name, serial);
         let known =
             tls::read::<CertificateDer<'_>>(&record).ok().and_then(|it| tls::validity(&*verifier, &it).ok());
-        match known.is_some_and(|known| known.ends > SystemTime::now() + known.lifetime / 3) {
+        match known.is_some_and(|known| known.lasts(known.lifetime / 3)) {
             true => read(&record),
             false => self.extend(name, serial),
         }
@@ -340,7 +348,7 @@ impl Authority {
         let verifier = tls::verifier(tls::read_roots(&self.dir.join(CA_FILE))?, Vec::new())?;
         let key =
             PublicKey::of(&chain[0]).with_context(|| format!("{} has no ECDSA key", record.display()))?;
-        let is_replaced = self.keys_of(name)?.last().is_some_and(|newest| *newest != hex(key.der_bytes()));
+        let is_replaced = self.newest_key(name)?.is_some_and(|newest| newest != hex(key.der_bytes()));
         ensure!(!is_replaced, "{name} has got a new key; copy its new files to the node");
         let now = SystemTime::now();
         self.sign(name, &key, now..now + tls::validity(&*verifier, &chain)?.lifetime)
@@ -584,6 +592,25 @@ fn hex(bytes: &[u8]) -> String {
     SerialNumber::from_slice(bytes).to_string().replace(':', "")
 }
 
+/// Reads a file of keys. Each line is a key in hex, and may end with a space and its rank.
+fn parse_keys(text: &str) -> Vec<(u64, String)> {
+    let fields = text.lines().map(|line| line.split_once(' ').unwrap_or((line, "")));
+    fields.map(|(key, rank)| (rank.parse().unwrap_or(0), key.to_owned())).collect()
+}
+
+fn format_keys(keys: &[(u64, String)]) -> String {
+    keys.iter().map(|(rank, key)| format!("{key} {rank}\n")).collect()
+}
+
+/// The union of two files of keys.
+fn merge_keys(own: &str, theirs: &str) -> String {
+    let mut keys = parse_keys(own);
+    let new = Vec::from_iter(parse_keys(theirs).into_iter().filter(|key| !keys.contains(key)));
+    keys.extend(new);
+    keys.sort_by_key(|(rank, _)| *rank);
+    format_keys(&keys)
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
@@ -633,6 +660,39 @@ mod tests {
         assert_eq!(list.iter().map(|issued| issued.is_revoked).collect::<Vec<_>>(), [false, true, true]);
         let left = list[0].ends.duration_since(SystemTime::now()).expect("it is valid");
         assert!((29 * DAY..=30 * DAY).contains(&left), "{left:?}");
+    }
+
+    /// A pod that has lost its volume derives the same CA again, without its records.
+    #[test]
+    fn copies_agree_on_the_newest_key_and_another_ca_is_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let [old, new, other] = ["old", "new", "other"].map(|name| Authority::at(&dir.path().join(name)));
+        let name = "node-2".parse().unwrap();
+        for (authority, seed) in [(&old, 1), (&new, 1), (&other, 2)] {
+            authority.init_from_seed(&[seed; 32]).unwrap();
+        }
+        write(&old.keys_file(&name), "aa 1\nbb 2\n", PUBLIC).unwrap();
+        new.issue(&name, SystemTime::now() + DAY).unwrap();
+        let newest = new.newest_key(&name).unwrap();
+        for (to, from) in [(&new, &old), (&old, &new)] {
+            to.merge(&from.shared_files().unwrap()).unwrap();
+            assert_eq!(to.newest_key(&name).unwrap(), newest);
+        }
+        old.merge(&other.shared_files().unwrap()).unwrap_err();
+    }
+
+    #[test]
+    fn a_certificate_that_a_wrong_clock_has_dated_in_the_future_is_renewed() {
+        let dir = tempfile::tempdir().unwrap();
+        let (authority, tls) = aged(dir.path(), 300);
+        let key = KeyPair::from_pem(&read(&tls.dir().join(KEY_FILE)).unwrap()).unwrap();
+        let then = SystemTime::now() + 3650 * DAY;
+        let future = authority.sign(&tls.name(), &key, then..then + 730 * DAY).unwrap();
+        fs::write(tls.dir().join(CERTIFICATE_FILE), future).unwrap();
+
+        let (name, serial) = tls::expired(tls.dir()).unwrap();
+        tls::replace(tls.dir(), &authority.extend_if_due(&name, &serial).unwrap()).unwrap();
+        Tls::load(tls.dir()).unwrap();
     }
 
     /// Creates an authority, and gives node 2 a 730-day certificate that expires in `left` days.

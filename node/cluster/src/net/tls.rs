@@ -323,11 +323,11 @@ impl Tls {
 }
 
 /// Returns the name and the serial number of the certificate in `dir`, if it is of that directory's CA and
-/// has expired.
+/// has expired. One that is not valid yet counts too, because a wrong clock may have dated it.
 pub(crate) fn expired(dir: &Path) -> Option<(CertificateName, Vec<u8>)> {
     let chain = read::<CertificateDer<'_>>(&dir.join(CERTIFICATE_FILE)).ok()?;
     let verifier = verifier(read_roots(&dir.join(CA_FILE)).ok()?, Vec::new()).ok()?;
-    validity(&*verifier, &chain).ok().filter(|validity| validity.ends <= SystemTime::now())?;
+    validity(&*verifier, &chain).ok().filter(|validity| !validity.lasts(Duration::ZERO))?;
     Some((name_in(&chain[0])?, serial(&chain[0]).ok()?))
 }
 
@@ -397,10 +397,19 @@ pub(crate) fn name_in(certificate: &CertificateDer<'_>) -> Option<CertificateNam
 /// When a certificate is valid.
 #[derive(Debug)]
 pub(super) struct Validity {
+    begins: SystemTime,
     pub(super) ends: SystemTime,
     /// The lifetime with which the certificate was issued. It excludes the period by which the start date was
     /// backdated.
     pub(super) lifetime: Duration,
+}
+
+impl Validity {
+    /// Whether the certificate is valid from now on for more than `time`.
+    pub(super) fn lasts(&self, time: Duration) -> bool {
+        let now = SystemTime::now();
+        self.begins <= now && now + time < self.ends
+    }
 }
 
 /// Reads the dates of a certificate. `verifier` must accept the certificate.
@@ -421,7 +430,7 @@ pub(super) fn validity(
     let begins = bound(Duration::ZERO).unwrap_or_default();
     let ends = bound(Duration::MAX)?;
     let lifetime = ends.saturating_sub(begins + CLOCKS_DIFFER_BY);
-    Ok(Validity { ends: SystemTime::UNIX_EPOCH + ends, lifetime })
+    Ok(Validity { begins: SystemTime::UNIX_EPOCH + begins, ends: SystemTime::UNIX_EPOCH + ends, lifetime })
 }
 
 /// The crypto provider for all connections. See `docs/internals/decisions.md` for the choice.
