@@ -160,7 +160,7 @@ pub struct PublishedLease {
 pub struct ServiceLease {
     owner: watch::Sender<Option<Owner>>,
     until: watch::Sender<Option<LeaseInstant>>,
-    renewals: Counter,
+    latest_end: Mutex<Option<LeaseInstant>>,
     /// The most recent incarnation that the cluster declared down while this node was still trying to renew
     /// its lease.
     fenced: watch::Sender<Option<Owner>>,
@@ -272,6 +272,7 @@ impl ServiceLease {
         }
         let owner = Owner { node, incarnation: lease.incarnation };
         *self.page.lock() = Some(Page { writer: Box::new(writer), bound: Some(owner) });
+        *self.latest_end.lock() = Some(until);
         self.until.send_replace(Some(until));
         self.owner.send_replace(Some(owner));
         info!(incarnation = %owner.incarnation, "resumed the lease of an SMB service that outlived the previous sidecar");
@@ -467,7 +468,7 @@ impl ServiceLease {
             let is_later = Some(offered) > *until;
             if is_later {
                 *until = Some(offered);
-                self.renewals.inc();
+                *self.latest_end.lock() = Some(offered);
                 self.pauses().renewed(lease_clock_ns(), offered.0);
             }
             is_later
@@ -477,9 +478,9 @@ impl ServiceLease {
         }
     }
 
-    /// How often this sidecar has extended the lease of any incarnation.
-    pub fn renewals(&self) -> u64 {
-        self.renewals.get()
+    /// The end of the newest lease of any incarnation, even if that lease has been revoked.
+    pub fn latest_end(&self) -> Option<LeaseInstant> {
+        *self.latest_end.lock()
     }
 
     /// Subscribes to the current incarnation.

@@ -81,7 +81,8 @@ impl<D: Fence> Fencer<D> {
         let mut timeout_began_at = Instant::now();
         let mut fencer_heard_at = Instant::now();
         let watchdog = Duration::from_millis(replica.read(|state| state.fence_terms(node).watchdog.0));
-        let reset_at = (!watchdog.is_zero()).then(|| Instant::now() + watchdog + WATCHDOG_MARGIN);
+        let watchdog = (!watchdog.is_zero()).then(|| watchdog + WATCHDOG_MARGIN);
+        let reset_at = watchdog.map(|wait| Instant::now() + wait);
         while let Some(client) =
             self.client(node).filter(|client| client.awaits_fence() && client.incarnation == incarnation)
         {
@@ -107,7 +108,8 @@ impl<D: Fence> Fencer<D> {
                 Some(_) => fencer_heard_at.elapsed() >= replica.timeouts().now().node_down_after(),
                 None => state == StorageState::Fencing,
             };
-            let left = (self.fence_timeout(state) + watchdog).saturating_sub(timeout_began_at.elapsed());
+            let left = (self.fence_timeout(state) + watchdog.unwrap_or_default())
+                .saturating_sub(timeout_began_at.elapsed());
             match &self.driver {
                 _ if left.is_zero() => {
                     error!(node_id = %node, "the storage fence has failed; closing the handles of the node");

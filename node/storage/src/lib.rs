@@ -120,7 +120,7 @@ impl Storage {
             .filter(|driver| !driver.only_waits())
             .map(|driver| Objections::new(driver.hits_whole_machine()));
         Self {
-            watchdog: driver.as_ref().and_then(|driver| Watchdog::find(driver.own_watchdog(), memory_dir)),
+            watchdog: Watchdog::find(driver.as_ref().and_then(|driver| driver.own_watchdog()), memory_dir),
             fencer: Fencer {
                 replica: context.replica.clone(),
                 driver: driver.map(AnyDriver),

@@ -25,13 +25,14 @@ use tracing::{debug, info, warn};
 use crate::driver::Driver;
 use crate::fencer::LAST_TIMEOUT;
 use crate::in_flight::{has_stuck_smbd, until_no_smbd_is_dying};
+use crate::watchdog::AtExit;
 use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, RETRY_INTERVAL, Storage, host_name};
 
 /// How long a new `smbd` waits for all mounts to work. After this time, it serves the shares on the working
 /// mounts.
 const MOUNTS_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn may_have_clients(state: &State, node: NodeId) -> bool {
+pub(crate) fn may_have_clients(state: &State, node: NodeId) -> bool {
     state.is_service_up(node) && !state.is_drained(node)
 }
 
@@ -260,10 +261,8 @@ impl Storage {
         if self.is_exiting.load(Ordering::Relaxed) {
             return pending().await;
         }
+        self.watchdog.iter().for_each(|watchdog| watchdog.feed(AtExit::Runs));
         // Record the host name and address first. Without them, no other node could fence this one.
-        while self.watchdog.as_ref().is_some_and(|watchdog| watchdog.reset_within().is_none()) {
-            sleep(POLL_INTERVAL).await;
-        }
         self.record_terms().await;
         self.mounts.unused.lock().clone_from(&self.mounts.points);
         Ok(Some(StorageChange::Attach { host: host_name().into() }))

@@ -142,8 +142,7 @@ impl Storage {
             client.state == StorageState::Due || (client.state == StorageState::Attached && has_ended())
         };
         let settled = async {
-            let is_armed =
-                || self.watchdog.as_ref().is_some_and(|it| it.reset_within() > Some(Duration::ZERO));
+            let is_armed = || self.watchdog.as_ref().is_some_and(Watchdog::outlives_sidecar);
             while (replica.has_quorum() && self.fencer.client(replica.id()).is_some_and(is_unsettled))
                 || (exit == Exit::Stop && is_armed())
             {

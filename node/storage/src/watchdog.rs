@@ -17,13 +17,16 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use cluster::service_lease::LeaseInstant;
 use parking_lot::Mutex;
 use statedb::{Incarnation, StorageClient, StorageState};
 use support::os;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
+use crate::context::Context;
 use crate::driver::Driver;
+use crate::own_client::may_have_clients;
 use crate::{POLL_INTERVAL, Storage};
 
 /// How soon after the last feeding the machine is reset. It leaves a node without a lease [`IN_FLIGHT_MAX`]
@@ -52,10 +55,18 @@ enum State {
     Open {
         file: File,
         fed_at: Instant,
+        at_exit: AtExit,
     },
     /// It runs, and is not fed.
     Closed,
-    Stopped,
+}
+
+/// What the watchdog does when its device is closed.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum AtExit {
+    Runs,
+    /// The "magic close" of Linux's watchdog API.
+    Stops,
 }
 
 impl Watchdog {
@@ -76,7 +87,7 @@ impl Watchdog {
         match *self.state.lock() {
             State::Untried => None,
             State::Open { .. } | State::Closed => Some(RESET_WITHIN),
-            State::Failed(_) | State::Stopped => Some(Duration::ZERO),
+            State::Failed(_) => Some(Duration::ZERO),
         }
     }
 
@@ -89,57 +100,70 @@ impl Watchdog {
         ))
     }
 
+    /// Whether the watchdog would reset the machine if the sidecar exited now.
+    pub(crate) fn outlives_sidecar(&self) -> bool {
+        matches!(*self.state.lock(), State::Closed | State::Open { at_exit: AtExit::Runs, .. })
+    }
+
     /// Opening the device feeds it too, so only this function may do that.
-    fn feed(&self) {
+    pub(crate) fn feed(&self, at_exit: AtExit) {
         let mut state = self.state.lock();
-        let file = match std::mem::replace(&mut *state, State::Untried) {
-            State::Open { file, .. } => Ok(file),
-            _ => self.open(),
+        let (file, before) = match std::mem::replace(&mut *state, State::Untried) {
+            State::Open { file, at_exit, .. } => (Ok(file), Some(at_exit)),
+            _ => (self.open(), None),
         };
-        *state = match file.and_then(|mut file| Ok(file.write_all(b".").map(|()| file)?)) {
-            Ok(file) => State::Open { file, fed_at: Instant::now() },
-            Err(error) => State::Failed(format!("{error:#}")),
+        *state = match file.and_then(|file| write(&file, at_exit).map(|()| file)) {
+            Ok(file) => State::Open { file, fed_at: Instant::now(), at_exit },
+            Err(error) => return *state = State::Failed(format!("{error:#}")),
         };
+        if before != Some(at_exit) {
+            info!(device = %self.device.display(), ?at_exit, "feeding the watchdog");
+            // Without the note, the next sidecar still has the options file.
+            _ = match at_exit {
+                AtExit::Runs => fs::write(&self.note, format!("{}{}", os::start_id(), self.device.display())),
+                AtExit::Stops => fs::remove_file(&self.note),
+            };
+        }
     }
 
     fn open(&self) -> Result<File> {
-        let file = File::options().write(true).open(&self.device)?;
-        if let Err(error) = require_magic_close(&file).and_then(|()| set_timeout(&file, RESET_WITHIN / 2)) {
-            stop(file);
-            return Err(error);
+        let file = File::options().append(true).open(&self.device)?;
+        let configured = require_magic_close(&file)
+            // An outage must not be the first to try the timeout that `close` needs.
+            .and_then(|()| set_timeout(&file, RESET_WITHIN - FEED_INTERVAL))
+            .and_then(|()| set_timeout(&file, RESET_WITHIN / 2));
+        if configured.is_err() {
+            _ = write(&file, AtExit::Stops);
         }
-        info!(device = %self.device.display(), "feeding the watchdog");
-        // Without the note, the next sidecar still has the options file.
-        _ = fs::write(&self.note, format!("{}{}", os::start_id(), self.device.display()));
-        Ok(file)
+        configured.map(|()| file)
     }
 
-    /// Closes the device, and leaves the watchdog running until [`RESET_WITHIN`] after the last feeding.
-    pub(crate) fn close(&self) {
+    /// Closes the device. A watchdog that goes on resets the machine [`RESET_WITHIN`] after the last feeding.
+    fn close(&self) {
         let mut state = self.state.lock();
-        let State::Open { file, fed_at } = &*state else { return };
+        let State::Open { file, fed_at, at_exit } = &*state else { return };
+        if *at_exit == AtExit::Stops {
+            return *state = State::Untried;
+        }
         if let Err(error) = set_timeout(file, RESET_WITHIN.saturating_sub(fed_at.elapsed())) {
             warn!("the watchdog may reset this machine earlier than necessary: {error:#}");
             _ = set_timeout(file, RESET_WITHIN / 2);
         }
         *state = State::Closed;
     }
+}
 
-    /// Stops the watchdog. Call this only while it may be fed, and do not feed it again.
-    fn disarm(&self) {
-        _ = fs::remove_file(&self.note);
-        if let State::Open { file, .. } = std::mem::replace(&mut *self.state.lock(), State::Stopped) {
-            stop(file);
-            info!("stopped the watchdog");
-        }
+/// Closes the device when the feeding ends, also if it is cancelled for a restart of the sidecar.
+struct Feeding<'a>(&'a Watchdog);
+
+impl Drop for Feeding<'_> {
+    fn drop(&mut self) {
+        self.0.close();
     }
 }
 
-/// The "magic close" of Linux's watchdog API.
-fn stop(mut file: File) {
-    if let Err(error) = file.write_all(b"V") {
-        warn!(%error, "cannot stop the watchdog; it may reset this machine");
-    }
+fn write(mut device: &File, at_exit: AtExit) -> Result<()> {
+    Ok(device.write_all(if at_exit == AtExit::Stops { b"V" } else { b"." })?)
 }
 
 /// The kind of the requests in linux/watchdog.h.
@@ -174,27 +198,31 @@ fn set_timeout(device: &File, timeout: Duration) -> Result<()> {
 impl Storage {
     /// Feeds this machine's watchdog whenever that is allowed. Returns only if there is none.
     pub(crate) async fn feed_watchdog(&self) {
-        let (Some(watchdog), Some(driver)) = (&self.watchdog, self.driver()) else { return };
+        let Some(watchdog) = &self.watchdog else { return };
+        let Some(driver) = self.driver() else {
+            // The storage needs no fence any more, but an earlier sidecar has left the watchdog running.
+            return Feeding(watchdog).0.feed(AtExit::Stops);
+        };
+        // A watchdog that is not running is started only once the state tells whether it is needed.
+        while !watchdog.outlives_sidecar() && !self.knows_state() {
+            sleep(POLL_INTERVAL).await;
+        }
         let lease = &self.context.lease;
         let feed_while = async |is_allowed: &(dyn Fn() -> bool + Sync)| {
+            let feeding = Feeding(watchdog);
             while is_allowed() {
-                watchdog.feed();
-                if self.is_leaving_for_good() && lease.owner().borrow().is_none() {
-                    watchdog.disarm();
-                    return std::future::pending().await;
-                }
+                feeding.0.feed(if self.needs_watchdog() { AtExit::Runs } else { AtExit::Stops });
                 sleep(FEED_INTERVAL).await;
             }
-            watchdog.close();
         };
         loop {
             feed_while(&|| self.needs_no_proof()).await;
             // A proof is void as soon as `smbd` may have written again, however briefly. A new `smbd` does
             // not write while its predecessor awaits a fence.
-            let (renewals, awaiting) = (lease.renewals(), self.awaiting_fence());
+            let (latest, awaiting) = (lease.latest_end(), self.awaiting_fence());
             let is_valid = || {
                 let is_same_fence = awaiting.is_some() && self.awaiting_fence() == awaiting;
-                is_same_fence || (!self.needs_no_proof() && lease.renewals() == renewals)
+                is_same_fence || (!self.needs_no_proof() && lease.latest_end() == latest)
             };
             let until_void = async {
                 while is_valid() {
@@ -208,31 +236,64 @@ impl Storage {
         }
     }
 
+    /// The state that was loaded from disk may lack the last attach.
+    fn knows_state(&self) -> bool {
+        self.has_caught_up.load(Ordering::Relaxed)
+    }
+
     fn awaiting_fence(&self) -> Option<Incarnation> {
         let own = self.fencer.client(self.context.replica.id());
-        own.filter(StorageClient::awaits_fence).map(|own| own.incarnation)
+        own.filter(|own| self.knows_state() && own.awaits_fence()).map(|own| own.incarnation)
     }
 
     /// Whether no other node can be waiting for this one's writes to end.
     fn needs_no_proof(&self) -> bool {
+        let lease = &self.context.lease;
         let own = self.fencer.client(self.context.replica.id());
-        // The state that was loaded from disk may lack the last attach.
-        let may_be_attached = !self.has_caught_up.load(Ordering::Relaxed)
-            || own.is_some_and(|own| own.state == StorageState::Attached);
-        self.awaiting_fence().is_none() && (!may_be_attached || self.context.lease.runs())
+        let is_leased = |own: &StorageClient| {
+            lease.runs() && lease.owner().borrow().is_some_and(|owner| owner.incarnation == own.incarnation)
+        };
+        match own {
+            Some(own) if own.awaits_fence() => false,
+            Some(own) if own.state == StorageState::Attached => is_leased(&own),
+            _ => self.knows_state(),
+        }
+    }
+
+    /// Whether writes of this machine could need a fence after an exit of the sidecar. Call this only while
+    /// the watchdog may be fed.
+    fn needs_watchdog(&self) -> bool {
+        let Context { replica, lease, .. } = &self.context;
+        let own = self.fencer.client(replica.id());
+        let is_attached = own.is_some_and(|own| own.state == StorageState::Attached || own.awaits_fence());
+        let may_attach = !self.is_exiting.load(Ordering::Relaxed)
+            && replica.read(|state| may_have_clients(state, replica.id()));
+        let has_left = self.is_leaving_for_good() && lease.owner().borrow().is_none();
+        !has_left && (is_attached || may_attach || !self.knows_state())
     }
 
     /// Waits until this machine, which has no lease, has no write left that could reach the storage.
     async fn until_writes_have_ended(&self, driver: &dyn Driver) {
         let lease = &self.context.lease;
-        let expired_at =
-            Instant::now() - lease.until().borrow().map(|until| until.elapsed()).unwrap_or_default();
-        while lease.may_have_waiting_processes() && expired_at.elapsed() <= IN_FLIGHT_MAX + POLL_INTERVAL {
+        // A process may still use a lease that has been revoked.
+        let end = lease.latest_end().unwrap_or_else(LeaseInstant::now);
+        sleep(end.left()).await;
+        while lease.may_have_waiting_processes() && end.elapsed() <= IN_FLIGHT_MAX + POLL_INTERVAL {
             sleep(POLL_INTERVAL).await;
         }
-        while let Err(error) = self.release(driver).await {
+        while let Err(error) = self.release(driver).await.and_then(|()| self.require_all_mounts_listed()) {
             warn!(%error, "cannot show that this machine's writes have ended; its watchdog will reset it");
             sleep(FEED_INTERVAL).await;
         }
+    }
+
+    /// Only the listed mounts are synced.
+    fn require_all_mounts_listed(&self) -> Result<()> {
+        let shares = self.shares.lock();
+        for mount in shares.iter().flatten().filter_map(|share| share.mount.as_ref()) {
+            let point = mount.point.to_string();
+            ensure!(self.mounts.points.contains(&point), "{point} is not in [storage] mounts");
+        }
+        Ok(())
     }
 }

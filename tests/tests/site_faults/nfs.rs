@@ -26,15 +26,11 @@ fn in_guest(name: &str, test: impl AsyncFnOnce(&[Arc<Machine>])) {
         let script = format!(
             r#"modprobe -d "$kernel" -qa nfsd nfsv3 nfsv4 veth bridge ipv6 || true
                mount -t tmpfs none /var/lib/nfs; touch /var/lib/nfs/etab
-               ({IS_IN_GUEST}=1 {variables} {program:?} --include-ignored --nocapture {name}; echo "the test has ended with $?") >/dev/console 2>&1 </dev/null &"#,
+               {IS_IN_GUEST}=1 {variables} {program:?} --include-ignored --nocapture {name} >/run/log 2>&1
+               echo "the test has ended with $?"; cat /run/log"#,
             program = env::current_exe().unwrap(),
         );
-        guest.sh(&format!("set +e; {script}")).await.unwrap();
-        // The runner has the time limit.
-        while !guest.console().contains("the test has ended") {
-            wait::let_pass("a part of the test", Duration::from_secs(1)).await;
-        }
-        let output = guest.console();
+        let output = guest.sh(&format!("set +e; {script}")).await.unwrap();
         assert!(output.contains("1 passed") && output.contains("the test has ended with 0"), "{output}");
         eprintln!("{output}");
     });

@@ -72,10 +72,14 @@ fn a_watchdog_saves_the_handles_of_a_machine_without_power() {
     in_network(async {
         let mut site = Site::start(pair(), harmless_watchdog).await;
         assert!(pull_the_plug(&mut site).await >= Duration::from_secs(22), "it may not have been reset yet");
-        // A sidecar that is stopped leaves no watchdog running.
-        let device = site.dir.path().join(site.machines[1].sh("hostname") + ".watchdog");
+        // A sidecar that is stopped leaves no watchdog running, and neither does one without an `smbd`.
+        let last_fed = |node: usize| {
+            let device = site.dir.path().join(site.machines[node].sh("hostname") + ".watchdog");
+            fs::read_to_string(device).unwrap().pop().unwrap()
+        };
+        assert_eq!([1, 2].map(last_fed), ['.', 'V']);
         site.cluster.0.stop_sidecar(1).await.unwrap();
-        assert!(fs::read_to_string(device).unwrap().ends_with(".V"));
+        assert_eq!(last_fed(1), 'V');
     });
 }
 
@@ -124,36 +128,38 @@ fn a_watchdog_resets_only_a_machine_without_a_lease_whose_writes_hang() {
                mount -t tmpfs none /mnt/outer; truncate -s 64M /mnt/outer/disk; mkfs.ext4 -q /mnt/outer/disk
                mount -o loop /mnt/outer/disk /mnt/outer; truncate -s 32M /mnt/outer/disk; mkfs.ext4 -q /mnt/outer/disk
                echo /mnt/outer/disk /mnt/inner ext4 loop >/run/fstab; mount --bind /run/fstab /etc/fstab; mount /mnt/inner
-               printf 'agent=watchdog\ndevice=/dev/watchdog0' >{agents:?}/{host}
+               printf 'agent=watchdog\ndevice=%s' /dev/watchdog? >{agents:?}/{host}
                sed -i 's,^agents_dir,mounts = ["/mnt/inner"]\n&,' {config:?}
-               HOLDFAST_RUN_AS=holdfast {holdfast:?} run --config {config:?} >/dev/console 2>&1 &
+               HOLDFAST_RUN_AS=holdfast {holdfast:?} run --config {config:?} >>/run/log 2>&1 &
                until test -S {socket:?} && grep -q . /proc/$!/status; do sleep 1; done; sleep 3
-               LD_PRELOAD={shim:?} HOLDFAST_RUN_DIR={run_dir:?} setsid smbd -F --no-process-group -s {smb_conf:?} </dev/null >/dev/console 2>&1 &"#,
+               LD_PRELOAD={shim:?} HOLDFAST_RUN_DIR={run_dir:?} setsid smbd -F --no-process-group -s {smb_conf:?} </dev/null >>/run/log 2>&1 &"#,
             copied = copied.map(|path| path.display().to_string()).join(" "),
             agents = dir.path(),
             socket = run_dir.join(shim_protocol::SOCKET_FILE),
         );
         guest.sh(&script).await.unwrap();
-        let until_logged = async |text: &str, times| {
-            let logged = wait::try_until!(guest.console().matches(text).count() >= times, "{text}");
-            assert!(logged.is_ok(), "{text}:\n{}", guest.console());
+        let log = async || guest.sh("cat /run/log").await.unwrap();
+        let until_logged = async |text: &str| {
+            let logged = wait::try_until!(log().await.contains(text), "{text}");
+            assert!(logged.is_ok(), "{text}:\n{}", log().await);
         };
-        until_logged("feeding the watchdog", 1).await;
-        until_logged("change=attach", 1).await;
+        until_logged("feeding the watchdog").await;
+        until_logged("change=attach").await;
         let switch = |is_away| machines[1..].iter().for_each(|machine| machine.drop_packets(is_away));
         let is_reset = || guest.console().contains("softdog: Initiating");
 
         switch(true);
         wait::let_pass("an outage of the network", OUTAGE).await;
         switch(false);
-        until_logged("the service lease was renewed", 1).await;
+        until_logged("the service lease was renewed").await;
         guest.sh("fsfreeze --freeze /mnt/outer; echo data >/mnt/inner/file").await.unwrap();
         wait::let_pass("storage that hangs", OUTAGE).await;
         assert!(!is_reset(), "{}", guest.console());
+        eprintln!("{}", log().await);
 
         switch(true);
         let began = Instant::now();
-        until_logged("softdog: Initiating", 1).await;
+        wait::until!(is_reset(), "the reset");
         assert!(began.elapsed() < Duration::from_secs(25), "the others would have taken over");
     });
 }
