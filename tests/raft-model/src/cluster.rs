@@ -493,6 +493,8 @@ impl Cluster {
                 start: 0,
                 last: reports.newest_log,
                 synced: reports.synced,
+                // The model does not sync the first entry of a term, which this rule needs.
+                led_in: None,
                 leads: false,
                 needs_leader: false,
             };

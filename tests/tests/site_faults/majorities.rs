@@ -45,6 +45,23 @@ async fn a_server_that_has_crashed_serves_without_the_other() {
     two_machines_crash(0, 1).await;
 }
 
+/// No barrier can be committed between the crashes, but the leader has every entry.
+#[test(Samba, Long)]
+async fn the_leader_keeps_its_clients_if_both_others_crash_at_once_and_one_returns() {
+    let Logged(cluster) = &mut Logged(Cluster::start(pair()).await.unwrap());
+    cluster.lead(0).await.unwrap();
+    let client = ConnectedClient::connect(cluster, 0).await;
+    let open = client.share.create(alone("file")).await.unwrap();
+    wait::let_pass("the start of early acknowledgement", SETTLED).await;
+    [1, 2].into_iter().for_each(|node| cluster.crash(node).unwrap());
+    wait::let_pass("the lease", SETTLED).await;
+
+    timeout(super::SERVES_WITHIN, cluster.start_node(2)).await.expect("the start of the node").unwrap();
+
+    assert_serves(cluster, 0, "the voter has returned").await;
+    open.write(0, b"still open").await.unwrap();
+}
+
 /// After the reload, neither survivor admits a new connection.
 #[test(Samba, Networks, Packages(&["nftables"]), Long)]
 fn a_failover_needs_no_new_connection_and_the_status_names_a_closed_firewall() {

@@ -26,6 +26,7 @@ pub(crate) struct Leadership {
     applied: Arc<AppliedState>,
     liveness: Arc<Liveness>,
     clock: Mutex<LeaderClock>,
+    led_in: Mutex<Option<u64>>,
 }
 
 impl Leadership {
@@ -43,12 +44,18 @@ impl Leadership {
             applied: Arc::clone(applied),
             liveness: Arc::clone(liveness),
             clock: Mutex::default(),
+            led_in: Mutex::default(),
         }
     }
 
     /// The leader, as far as this node knows.
     pub(super) fn leader(&self) -> Option<NodeId> {
         self.watched.leader()
+    }
+
+    /// The newest term in which this process is known to have been the leader.
+    pub(super) fn led_in(&self) -> Option<u64> {
+        *self.led_in.lock()
     }
 
     /// Returns the term and other details if this node is the leader, and `None` otherwise. The result may be
@@ -68,6 +75,7 @@ impl Leadership {
             // committed by earlier leaders come before that entry.
             (term, metrics.last_applied.is_some_and(|applied| applied.leader_id.term == term))
         };
+        *self.led_in.lock() = Some(term);
         let since = self.clock.lock().leads_in(term, Instant::now());
         Some(Leading { term, since, caught_up })
     }

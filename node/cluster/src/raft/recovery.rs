@@ -207,9 +207,9 @@ impl Recoverer {
                 Some(pb::ConfirmResponse { committed: Some(barrier), .. }) => {
                     Response::Barrier(barrier.into())
                 }
-                Some(pb::ConfirmResponse { start, last, synced, leads, needs_leader, .. }) => {
+                Some(pb::ConfirmResponse { start, last, synced, led_in, leads, needs_leader, .. }) => {
                     let [last, synced] = [last, synced].map(|entry| entry.map(LogId::from));
-                    Response::Report { start, last, synced, leads, needs_leader }
+                    Response::Report { start, last, synced, led_in, leads, needs_leader }
                 }
                 None => {
                     Response::Unreachable { by_all: !self.liveness.is_reachable_from_some_node(NodeId(peer)) }

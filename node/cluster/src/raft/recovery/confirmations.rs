@@ -82,6 +82,7 @@ impl Confirmations {
             committed: committed.map(|(log_id, _)| log_id.into()),
             last: last.map(Into::into),
             synced: synced.map(Into::into),
+            led_in: self.leadership.led_in().filter(|_| !is_recovering),
             start: self.voting.store().start().into(),
             leads: self.leadership.leading().is_some() && self.liveness.has_quorum(),
             needs_leader: self.voting.store().forgotten() == LostState::Everything,

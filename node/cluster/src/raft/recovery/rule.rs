@@ -32,6 +32,10 @@
 //! nor any that follows it. So every *e* precedes that entry, and the peer reports it. A leader commits such
 //! an entry whenever a node becomes unreachable.
 //!
+//! Nor need they answer if one peer has led in the term of the node's newest entry, or in a later one, and
+//! has lost nothing since. The first entry of each term is always synced, so no later leader has counted an
+//! acknowledgement of the node. A leader has its own entries, and all that earlier leaders commit.
+//!
 //! If a peer is unreachable for [`EXCLUDE_AFTER`] and the other nodes can elect a leader, the peer is
 //! *excluded*: recovery continues without it. Entries that only the excluded peer has are discarded. They
 //! were never synced on a quorum.
@@ -72,6 +76,8 @@ pub(crate) enum Response {
         last: Option<LogId>,
         /// The newest entry that the peer has applied, and that no node acknowledges before it has synced it.
         synced: Option<LogId>,
+        /// The newest term in which the peer has led, if it has lost nothing since.
+        led_in: Option<u64>,
         /// Whether the peer is a leader that has a quorum.
         leads: bool,
         /// Whether the peer must be rebuilt by a leader before it can vote.
@@ -131,7 +137,7 @@ impl Recovery {
         let mut newest = None;
         let mut voters = 0;
         let mut has_leader = false;
-        let mut is_overtaken = false;
+        let mut has_all = false;
         let mut may_exclude_all = true;
         for (&peer, response) in round {
             match *response {
@@ -140,8 +146,8 @@ impl Recovery {
                 // grown past our applied index. It will, because each retry commits another barrier.
                 Response::Barrier(barrier) if applied >= Some(barrier.index) => return Decision::Wait,
                 Response::Barrier(barrier) => return Decision::Rebuild { leader: peer, barrier },
-                Response::Report { start, last, synced, leads, needs_leader } => {
-                    is_overtaken |= synced > own.last;
+                Response::Report { start, last, synced, led_in, leads, needs_leader } => {
+                    has_all |= synced > own.last || led_in.is_some_and(|term| newest_term(own) <= term);
                     starts.insert(peer, start);
                     newest = newest.max(last);
                     voters += usize::from(!needs_leader);
@@ -156,7 +162,7 @@ impl Recovery {
         if own.forgotten != LostState::NewestEntries {
             return Decision::Wait;
         }
-        if is_overtaken {
+        if has_all {
             unreachable.clear();
         }
         // Run the timer for excluding unreachable peers only while the remaining nodes can elect a leader,
@@ -179,6 +185,11 @@ impl Recovery {
         }
         Decision::Resume { exclude: unreachable, oldest_log: self.newest.max(own.last) }
     }
+}
+
+#[allow(clippy::useless_conversion, reason = "the model has smaller terms")]
+fn newest_term(own: &Own) -> u64 {
+    own.last.map_or(0, |last| last.term.into())
 }
 
 /// Whether this node and `voters` of its peers together form a quorum. `peers` is the total number of its

@@ -21,10 +21,16 @@ const RESUMED: Own = Own { forgotten: LostState::Nothing, oldest_log: entry(9), 
 
 const DEAD: Response = Response::Unreachable { by_all: true };
 const PARTITIONED: Response = Response::Unreachable { by_all: false };
-const LEADER: Response =
-    Response::Report { start: 1, last: entry(9), synced: None, leads: true, needs_leader: false };
+const LEADER: Response = Response::Report {
+    start: 1,
+    last: entry(9),
+    synced: None,
+    led_in: None,
+    leads: true,
+    needs_leader: false,
+};
 const EMPTY: Response =
-    Response::Report { start: 1, last: None, synced: None, leads: false, needs_leader: true };
+    Response::Report { start: 1, last: None, synced: None, led_in: None, leads: false, needs_leader: true };
 const PEER: Response = report(1, 9);
 const LATE: u64 = EXCLUDE_AFTER.as_secs();
 
@@ -33,7 +39,14 @@ const fn entry(index: u64) -> Option<LogId> {
 }
 
 const fn report(start: u64, last: u64) -> Response {
-    Response::Report { start, last: entry(last), synced: None, leads: false, needs_leader: false }
+    Response::Report {
+        start,
+        last: entry(last),
+        synced: None,
+        led_in: None,
+        leads: false,
+        needs_leader: false,
+    }
 }
 
 fn resume(exclude: &[u64], oldest_log: u64) -> Decision {
@@ -90,10 +103,31 @@ fn without_a_leader_all_other_nodes_have_to_report_twice() {
 
 #[test]
 fn nobody_is_waited_for_if_a_peer_has_a_synced_entry_that_the_node_lacks() {
-    let peer =
-        |synced| Response::Report { start: 1, last: entry(9), synced, leads: false, needs_leader: false };
+    let peer = |synced| Response::Report {
+        start: 1,
+        last: entry(9),
+        synced,
+        led_in: None,
+        leads: false,
+        needs_leader: false,
+    };
     check(CRASHED, &[(0, peer(entry(6)), DEAD, Confirm), (0, peer(entry(6)), DEAD, resume(&[], 9))]);
     check(CRASHED, &[(0, peer(CRASHED.last), DEAD, Wait), (0, peer(CRASHED.last), DEAD, Wait)]);
+}
+
+#[test]
+fn nobody_is_waited_for_if_the_leader_of_the_nodes_newest_term_has_lost_nothing() {
+    let term = CRASHED.last.unwrap().term;
+    let peer = |led_in| Response::Report {
+        start: 1,
+        last: entry(9),
+        synced: None,
+        led_in: Some(led_in),
+        leads: false,
+        needs_leader: false,
+    };
+    check(CRASHED, &[(0, peer(term), DEAD, Confirm), (0, peer(term), DEAD, resume(&[], 9))]);
+    check(CRASHED, &[(0, peer(term - 1), DEAD, Wait), (0, peer(term - 1), DEAD, Wait)]);
 }
 
 #[test]
