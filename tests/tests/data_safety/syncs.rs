@@ -259,7 +259,7 @@ async fn changes_are_synced_with(modules: &str) {
 
 /// macOS writes the Finder info stream for almost every file. With these options, Samba panics if that stream
 /// is synced.
-#[test(Samba, VfsModules, Long)]
+#[test(Samba, VfsModules, Ci)]
 async fn finder_info_can_be_written_beside_a_durable_open() {
     let finder_info = [&b"AFP\0\0\0\x01\0"[..], &[0; 8], b"TEXTabcd", &[0; 36]].concat();
     let modules = ["fruit streams_xattr", "fruit streams_depot"];

@@ -220,7 +220,9 @@ real! {
     fn smb_vfs_call_fgetxattr(
         handle: Handle, fsp: Fsp, name: *const c_char, value: Opaque, len: usize
     ) -> isize;
-    fn smb_vfs_call_openat(handle: Handle, directory: Fsp, name: Name, fsp: Fsp, how: &OpenHow) -> c_int;
+    fn smb_vfs_call_openat(
+        handle: Handle, directory: Option<Fsp>, name: Name, fsp: Fsp, how: &OpenHow
+    ) -> c_int;
     fn smb_vfs_call_create_file(
         handle: Handle, request: Opaque, directory: Option<Fsp>, name: Name, access: u32, share_access: u32,
         disposition: u32, options: u32, attributes: u32, oplock: u32, lease: Word, allocation_size: u64,

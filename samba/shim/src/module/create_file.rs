@@ -322,10 +322,10 @@ fn report_not_granted(fsp: Fsp) {
 
 /// The VFS `openat` operation. When a client opens a file for writing or truncation, this cancels any
 /// deletion of the file that a dead process has left pending. That must happen now: Samba next purges the
-/// file's orphaned opens, and closing them would trigger the deletion.
+/// file's orphaned opens, and closing them would trigger the deletion. A stream has no `directory`.
 pub(super) unsafe extern "C" fn openat(
     handle: Handle,
-    directory: Fsp,
+    directory: Option<Fsp>,
     name: Name,
     fsp: Fsp,
     how: &OpenHow,
@@ -336,7 +336,7 @@ pub(super) unsafe extern "C" fn openat(
         // Ask the sidecar to cancel any pending deletion of the file. If it is too late to cancel, the client
         // may still open the file, because the deleter process waits until the client has closed it again.
         let _ = deletion::check_open(fsp.conn(), fsp.base().unwrap_or(fsp).name(), true);
-    } else if fd == -1 && errno() == libc::ENOENT {
+    } else if let Some(directory) = directory.filter(|_| fd == -1 && errno() == libc::ENOENT) {
         keeping_errno(|| lookups::missed_in(directory));
     }
     fd

@@ -498,7 +498,7 @@ fn open_at<'a>(
     unsafe {
         status::checked(smbd::create_internal_fsp(conn, path, &mut fsp)).map_err(errno_of)?;
         let fsp = fsp.ok_or(libc::ENOMEM)?;
-        let fd = vfs::smb_vfs_call_openat(conn.top().next(), directory_fsp, name, fsp, &how);
+        let fd = vfs::smb_vfs_call_openat(conn.top().next(), Some(directory_fsp), name, fsp, &how);
         if fd == -1 {
             let error = errno();
             smbd::file_free(ptr::null_mut(), fsp);
