@@ -142,6 +142,9 @@ static BOUND: AtomicBool = AtomicBool::new(false);
 /// replaced.
 static HAS_SERVED: AtomicBool = AtomicBool::new(false);
 
+/// Whether this process is waiting for the sidecar to hear of its client.
+static HAS_UNKNOWN_CLIENT: AtomicBool = AtomicBool::new(false);
+
 /// Whether the sidecar has replied that this `smbd` does not belong to its node.
 static IS_STRANGER: AtomicBool = AtomicBool::new(false);
 
@@ -215,6 +218,16 @@ pub(crate) fn before_tree_connect() {
     if listener::resign() && is_armed() {
         without_signals(follow_lease);
     }
+}
+
+/// Runs `announce`, which tells the sidecar of this process's client for the first time. Meanwhile the
+/// process does not wait for an expired lease: its client has no open, and no other node could reset its
+/// connection.
+pub(crate) fn with_unknown_client<R>(announce: impl FnOnce() -> R) -> R {
+    HAS_UNKNOWN_CLIENT.store(true, Ordering::Relaxed);
+    let result = announce();
+    HAS_UNKNOWN_CLIENT.store(false, Ordering::Relaxed);
+    result
 }
 
 /// Permanently disables the shim in this process. Call this when the sidecar has replied that this `smbd`
@@ -296,7 +309,8 @@ fn follow_lease() -> Option<u64> {
         let margin_ns = lease_ns / 100 * PAUSE_AT_PERCENT;
         let is_ending = max_ns > 0 && deadline_ns.saturating_sub(now_ns) < margin_ns;
         // A new process has no timer yet. It has no client to keep, so it ends if the lease has expired.
-        let is_paused = is_ending && delay_ns == 0 && now_ns < *set_to && pause::pause();
+        let may_wait = delay_ns == 0 && now_ns < *set_to && !HAS_UNKNOWN_CLIENT.load(Ordering::Relaxed);
+        let is_paused = is_ending && may_wait && pause::pause();
         let end_ns = deadline_ns.saturating_add(match is_paused {
             true if pause::is_idle() => max_ns,
             true => in_flight_max_ns,

@@ -313,7 +313,10 @@ pub(super) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, us
     if let Some(conn) = handle.conn().filter(|conn| conn.serves_files()) {
         // SAFETY: Samba passes the name of the share.
         let new = TreeConnect::new(conn, unsafe { CStr::from_ptr(share) });
-        if let Err(refusal) = new.announce(conn) {
+        let announce = || new.announce(conn);
+        let announced =
+            if IS_FOLLOWING.get() { announce() } else { self_fence::with_unknown_client(announce) };
+        if let Err(refusal) = announced {
             REFUSAL.set(Some(refusal));
             set_errno(libc::EAGAIN);
             return -1;
