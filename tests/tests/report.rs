@@ -35,6 +35,8 @@ async fn a_report_has_no_secrets_and_has_names_only_on_request() {
     // Provoke a refused reclaim, which puts the names of the file and the user into the events, the failover
     // history and the log.
     let (client, _session, share) = new_client(&cluster, 1).await;
+    // A new file would count as being changed for a while, and would then not be compared.
+    make_file(&cluster.site().share_dir().join("salaries.ods"), "old");
     let open = open_durable(&share, "salaries.ods").await;
     cluster.kill(1).unwrap();
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();

@@ -3,6 +3,7 @@
 use std::{cell::Cell, os::unix::fs::MetadataExt};
 
 use futures::future::join_all;
+use tokio_util::sync::CancellationToken;
 
 use crate::data_safety::scene::{LONG_AGO, Mode, Scene, assert_none};
 use crate::prelude::*;
@@ -126,12 +127,13 @@ async fn fail_during_slow_changes(scene: &mut Scene, fault: Fault) -> Vec<String
         let client = scene.client().await;
         clients.push((change, client.open(&change.name(fault, 0)).await, client, Cell::new(0)));
     }
+    let is_reset = CancellationToken::new();
     let work = clients.iter().map(async |(change, open, _, count)| {
         loop {
-            match change.make(open, fault, count.get() + 1).await {
-                Ok(()) => count.set(count.get() + 1),
-                Err(SmbError::Disconnected { .. }) => break,
-                Err(error) => panic!("{change:?}: {error}"),
+            match is_reset.run_until_cancelled(change.make(open, fault, count.get() + 1)).await {
+                Some(Ok(())) => count.set(count.get() + 1),
+                None | Some(Err(SmbError::Disconnected { .. })) => break,
+                Some(Err(error)) => panic!("{change:?}: {error}"),
             }
         }
     });
@@ -145,6 +147,12 @@ async fn fail_during_slow_changes(scene: &mut Scene, fault: Fault) -> Vec<String
             Fault::Drain => scene.cluster.drain(node).await.map(drop).unwrap(),
         }
         scene.node = scene.cluster.next_file_server(node);
+        if fault == Fault::NetworkCut {
+            // The node's `smbd` waits. At a public address, the next node would now reset the connections.
+            let is_down = |status: &StatusResponse| !status.nodes[node].up;
+            scene.cluster.wait_until("the takeover", scene.node, is_down).await.unwrap();
+            is_reset.cancel();
+        }
     };
     tokio::join!(join_all(work), failure);
 

@@ -164,6 +164,7 @@ async fn time_without_service_does_not_count_against_an_open_and_is_reported_in_
     disconnected(&cluster, survivor, &open).await;
 
     [owner, leader].into_iter().for_each(|node| cluster.kill(node).unwrap());
+    cluster.kill_smbd(survivor).unwrap();
     wait::let_pass("an outage of the quorum", OUTAGE).await;
     cluster.start_sidecar(leader).unwrap();
     let is_fenced = |failover: &Failover| failover.died.is_some_and(|died| died.node_id == node_id(survivor));

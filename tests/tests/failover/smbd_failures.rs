@@ -13,9 +13,6 @@ use statedb::Open;
 
 use crate::prelude::*;
 
-/// How long a client's connection may last after its node's service lease has ended.
-const SELF_FENCE_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// The `smbd` process that serves a session.
 fn process_of(smbd: &Smbd, session: &Session) -> Pid {
     Pid::from_raw(smbd.child_of(session.client_address()).unwrap())
@@ -200,7 +197,7 @@ async fn after_the_sidecar_ends_smbd_serves_only_until_its_lease_expires() {
     // The service lease expires at most this long after the sidecar has died.
     let self_fence_after = Duration::from_millis(TimingConfig::default().self_fence_after_ms);
     let mut cluster = start_cluster().await;
-    let (client, session, share) = new_client(&cluster, 0).await;
+    let (client, _session, share) = new_client(&cluster, 0).await;
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
     let begun = Instant::now();
     let writer = open.clone();
@@ -217,9 +214,9 @@ async fn after_the_sidecar_ends_smbd_serves_only_until_its_lease_expires() {
 
     cluster.kill_sidecar(0).unwrap();
     let dead_at = Instant::now();
-    tokio::time::timeout(SELF_FENCE_TIMEOUT, session.ended()).await.expect("smbd serves without its sidecar");
+    // The client gives up while `smbd` waits.
+    timeout(wait::LIMIT, writer).await.expect("smbd serves without its sidecar").unwrap();
 
-    writer.await.unwrap();
     let last_asked_at = *last_asked_at.borrow();
     let outlived = last_asked_at.saturating_duration_since(dead_at);
     assert!(outlived <= self_fence_after, "served for {outlived:?} without a lease");

@@ -12,11 +12,13 @@ use crate::prelude::*;
 use crate::real_storage::Logged;
 
 const IS_IN_GUEST: &str = "HOLDFAST_IS_IN_GUEST";
+const PASSED: &str = "the test has passed in the guest";
 
 /// Runs `test` in a guest. `name` is the name of the calling test.
 fn in_guest(name: &str, test: impl AsyncFnOnce(&[Arc<Machine>])) {
     if env::var_os(IS_IN_GUEST).is_some() {
-        return in_network(async { test(&mounted_machines()).await });
+        in_network(async { test(&mounted_machines()).await });
+        return println!("{PASSED}");
     }
     in_network(async {
         let guest = Guest::boot(Kernel::Current).await.unwrap();
@@ -27,11 +29,11 @@ fn in_guest(name: &str, test: impl AsyncFnOnce(&[Arc<Machine>])) {
             r#"modprobe -d "$kernel" -qa nfsd nfsv3 nfsv4 veth bridge ipv6 || true
                mount -t tmpfs none /var/lib/nfs; touch /var/lib/nfs/etab
                {IS_IN_GUEST}=1 {variables} {program:?} --include-ignored --nocapture {name} >/run/log 2>&1
-               echo "the test has ended with $?"; cat /run/log"#,
+               cat /run/log"#,
             program = env::current_exe().unwrap(),
         );
         let output = guest.sh(&format!("set +e; {script}")).await.unwrap();
-        assert!(output.contains("1 passed") && output.contains("the test has ended with 0"), "{output}");
+        assert!(output.contains(PASSED), "{output}");
         eprintln!("{output}");
     });
 }

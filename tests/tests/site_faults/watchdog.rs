@@ -72,12 +72,12 @@ fn a_watchdog_saves_the_handles_of_a_machine_without_power() {
     in_network(async {
         let mut site = Site::start(pair(), harmless_watchdog).await;
         assert!(pull_the_plug(&mut site).await >= Duration::from_secs(22), "it may not have been reset yet");
-        // A sidecar that is stopped leaves no watchdog running, and neither does one without an `smbd`.
+        // A sidecar that is stopped leaves no watchdog running.
         let last_fed = |node: usize| {
             let device = site.dir.path().join(site.machines[node].sh("hostname") + ".watchdog");
             fs::read_to_string(device).unwrap().pop().unwrap()
         };
-        assert_eq!([1, 2].map(last_fed), ['.', 'V']);
+        assert_eq!(last_fed(1), '.');
         site.cluster.0.stop_sidecar(1).await.unwrap();
         assert_eq!(last_fed(1), 'V');
     });
