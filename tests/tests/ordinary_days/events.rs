@@ -33,6 +33,7 @@ pub(super) enum Flag {
     Domain,
     Separate,
     Clustered,
+    WithoutLease,
     RealStorage,
 }
 

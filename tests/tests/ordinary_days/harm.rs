@@ -36,6 +36,10 @@ impl Harm {
     pub(super) fn is_allowed_by(self, event: &Event) -> bool {
         use HarmKind::{AddressLeft, Disconnect, Fenced, LostPlainHandle, MountEnded, SmbdEnded};
 
+        // If another node took the address, the clients would be disconnected.
+        if event.has(Flag::WithoutLease) {
+            return self.kind == AddressLeft;
+        }
         event.has(Flag::FailsClients)
             && event.roles().contains(&self.role)
             && !(event.has(Flag::RealStorage) && self.kind == MountEnded)

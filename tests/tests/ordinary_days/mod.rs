@@ -100,6 +100,8 @@ fn try_events(options: ClusterOptions, fence: Fence, names: &str) {
     let other_topology =
         if options.clustering == Clustering::Separate { Flag::Clustered } else { Flag::Separate };
     events.retain(|event| !event.has(other_topology) && event.has(Flag::RealStorage) == options.fs.is_some());
+    let has_ctdbd = options.clustering != Clustering::Separate && !options.clusterd;
+    events.retain(|event| !(has_ctdbd && event.has(Flag::WithoutLease)));
     events.sort_by_key(group);
 
     let mut failed = Vec::new();
