@@ -12,13 +12,14 @@ use crate::prelude::*;
 use crate::real_storage::Logged;
 
 const IS_IN_GUEST: &str = "HOLDFAST_IS_IN_GUEST";
+const NFS_SHARE: &str = "[nfs]\npath = /mnt/nfs\nread only = no\nvfs objects = fileid\n";
 const PASSED: &str = "the test has passed in the guest";
 
 /// Runs `test` in a guest. `name` is the name of the calling test.
 fn in_guest(name: &str, test: impl AsyncFnOnce(&[Arc<Machine>])) {
     if env::var_os(IS_IN_GUEST).is_some() {
         in_network(async { test(&mounted_machines()).await });
-        return println!("{PASSED}");
+        return eprintln!("{PASSED}");
     }
     in_network(async {
         let guest = Guest::boot(Kernel::Current).await.unwrap();
@@ -69,7 +70,7 @@ fn on_nfs(options: ClusterOptions, machines: &[Arc<Machine>]) -> ClusterOptions 
     let storage = format!("kind = 'fence-agent'\nagents_dir = {agents:?}\nmounts = ['/mnt/nfs']");
     let mut options =
         ClusterOptions { storage: Some(storage), ..options.on(&machines[..3]).with_profile(Profile::Vm) };
-    options.smbd.more_lines += "[nfs]\npath = /mnt/nfs\nread only = no\nvfs objects = fileid\n";
+    options.smbd.more_lines += NFS_SHARE;
     options
 }
 
@@ -103,13 +104,17 @@ fn a_pair_on_nfs_keeps_its_handles_and_the_survivor_can_edit_at_once() {
 }
 
 #[test(Samba, Ctdb, Networks, Linux("current"), Packages(&["nfs-kernel-server"]), Manual, Alone)]
-fn all_nodes_active_on_nfs_are_refused_by_init_and_not_protected_beside_ctdb() {
+fn all_nodes_active_on_nfs_are_refused_by_init_and_a_later_share_is_not_protected() {
     in_guest("all_nodes_active_on_nfs", async |machines| {
-        let refusal =
-            Cluster::start(on_nfs(all_active(), machines)).await.err().expect("init has accepted it");
+        let refusal = Cluster::start(on_nfs(all_active(), machines)).await.expect_err("init has accepted it");
         assert!(format!("{refusal:#}").contains("share nfs is on NFS"), "{refusal:#}");
 
-        let Logged(cluster) = &mut Logged(Cluster::start(on_nfs(with_ctdb(), machines)).await.unwrap());
+        let mut options = on_nfs(all_active(), machines);
+        options.smbd.more_lines = options.smbd.more_lines.replace(NFS_SHARE, "");
+        let Logged(cluster) = &mut Logged(Cluster::start(options).await.unwrap());
+        for smb_conf in (0..3).map(|node| cluster.smbd(node).config_file()) {
+            fs::write(&smb_conf, fs::read_to_string(&smb_conf).unwrap() + NFS_SHARE).unwrap();
+        }
         assert!(!cluster.wait_for_warning(0, "share nfs is on NFS").await.unwrap().is_protected);
     });
 }
