@@ -249,6 +249,7 @@ impl ServiceLease {
         self.self_fences.inc_by(writer.self_fences());
         let lease = writer.current()?;
         let until = lease.until;
+        *self.latest_end.lock() = Some(until);
         let lives = is_running(lease.main_process, lease.main_process_started_at);
         let is_lost = if (until + writer.waiting().max).left().is_zero() {
             warn!("the SMB service was fenced while no sidecar was running");
@@ -272,7 +273,6 @@ impl ServiceLease {
         }
         let owner = Owner { node, incarnation: lease.incarnation };
         *self.page.lock() = Some(Page { writer: Box::new(writer), bound: Some(owner) });
-        *self.latest_end.lock() = Some(until);
         self.until.send_replace(Some(until));
         self.owner.send_replace(Some(owner));
         info!(incarnation = %owner.incarnation, "resumed the lease of an SMB service that outlived the previous sidecar");

@@ -279,6 +279,8 @@ impl Storage {
         // namespace while `smbd` is stopped.
         if !shares.is_empty() {
             *self.shares.lock() = Some(shares.to_vec());
+            // This leaves a note for the next sidecar. `about_way_back` reports such a mount.
+            _ = self.require_all_mounts_listed();
         }
         let mut findings = Vec::new();
         if config.kind.needs_fence() {

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use cluster::service_lease::LeaseInstant;
 use parking_lot::Mutex;
 use statedb::{Incarnation, StorageClient, StorageState};
@@ -266,8 +266,8 @@ impl Storage {
         let Context { replica, lease, .. } = &self.context;
         let own = self.fencer.client(replica.id());
         let is_attached = own.is_some_and(|own| own.state == StorageState::Attached || own.awaits_fence());
-        let may_attach = !self.is_exiting.load(Ordering::Relaxed)
-            && replica.read(|state| may_have_clients(state, replica.id()));
+        let may_attach =
+            !self.is_leaving_for_good() && replica.read(|state| may_have_clients(state, replica.id()));
         let has_left = self.is_leaving_for_good() && lease.owner().borrow().is_none();
         !has_left && (is_attached || may_attach || !self.knows_state())
     }
@@ -287,13 +287,21 @@ impl Storage {
         }
     }
 
-    /// Only the listed mounts are synced.
-    fn require_all_mounts_listed(&self) -> Result<()> {
-        let shares = self.shares.lock();
-        for mount in shares.iter().flatten().filter_map(|share| share.mount.as_ref()) {
-            let point = mount.point.to_string();
-            ensure!(self.mounts.points.contains(&point), "{point} is not in [storage] mounts");
+    /// Only the listed mounts are synced. Without a quorum, a restarted sidecar does not look at the shares,
+    /// and relies on what its predecessor has noted.
+    pub(crate) fn require_all_mounts_listed(&self) -> Result<()> {
+        let Some(watchdog) = &self.watchdog else { return Ok(()) };
+        let note = watchdog.note.with_extension("unlisted");
+        if let Some(shares) = &*self.shares.lock() {
+            let mut points = shares.iter().filter_map(|share| Some(share.mount.as_ref()?.point.to_string()));
+            let Some(point) = points.find(|point| !self.mounts.points.contains(point)) else {
+                _ = fs::remove_file(note);
+                return Ok(());
+            };
+            _ = fs::write(note, "");
+            bail!("{point} is not in [storage] mounts");
         }
+        ensure!(!note.exists(), "a share is on a mount that is not in [storage] mounts");
         Ok(())
     }
 }
