@@ -294,6 +294,7 @@ impl Authority {
         let own = self.shared_files()?;
         let Some(own_key) = own.get(CA_KEY_FILE) else { return Ok(()) };
         ensure!(own_key == key, "another file server has another CA: remove the older one's directory");
+        let mut has_revoked = false;
         for (path, text) in theirs.iter().filter(|(path, _)| is_record(path)) {
             let (dir, file) = path.split_once('/').unwrap_or_default();
             let merged = match own.get(path) {
@@ -307,14 +308,16 @@ impl Authority {
             if let Some(merged) = merged {
                 make_private_dir(&self.dir.join(dir))?;
                 write(&self.dir.join(path), &merged, PUBLIC)?;
+                has_revoked |= dir == REVOKED_DIR;
             }
             if dir == REVOKED_DIR && self.dir.join(ISSUED_DIR).join(file).exists() {
                 fs::remove_file(self.dir.join(ISSUED_DIR).join(file))?;
             }
         }
-        // The times also show a merge that was interrupted before this step.
+        // The times show a merge that was interrupted before this step.
         let changed_at = |name| fs::metadata(self.dir.join(name)).and_then(|it| it.modified()).ok();
-        if changed_at(REVOKED_DIR) >= changed_at(REVOKED_FILE) { self.write_revoked() } else { Ok(()) }
+        has_revoked |= changed_at(REVOKED_DIR) >= changed_at(REVOKED_FILE);
+        if has_revoked { self.write_revoked() } else { Ok(()) }
     }
 
     /// Renews a certificate for a caller that cannot prove who it is, because its certificate has expired.

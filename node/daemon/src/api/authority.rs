@@ -33,7 +33,9 @@ pub(crate) async fn run(parts: Arc<Parts>) {
         let authority = Authority::beside(&parts.config.node.tls);
         let found = os::run_blocking(move || {
             let dir = authority.dir().display();
-            match copies.iter().try_for_each(|files| authority.merge(files)) {
+            // One copy that cannot be merged must not keep the others out.
+            let results = Vec::from_iter(copies.iter().map(|files| authority.merge(files)));
+            match results.into_iter().collect::<anyhow::Result<()>>() {
                 Err(error) => Some(finding(
                     Cost::Attention,
                     format!("its copy of the certificate authority in {dir} is not kept current: {error:#}"),
