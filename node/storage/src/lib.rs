@@ -52,6 +52,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use statedb::{NodeId, State};
 
 use self::agent::Agents;
 use self::ceph::Ceph;
@@ -188,6 +189,10 @@ fn new_driver(config: &StorageConfig, data_dir: &Path, context: &Context) -> Opt
         StorageKind::FenceAgent => Some(Box::new(Agents(config.agents_dir.clone()))),
         StorageKind::Drbd | StorageKind::SelfFencing => None,
     }
+}
+
+fn may_have_clients(state: &State, node: NodeId) -> bool {
+    state.is_service_up(node) && !state.is_drained(node)
 }
 
 /// The name by which the fence agents know this machine.

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use futures::StreamExt;
 use proto::pb::ops::v1::Cost;
-use statedb::{NodeId, State, Step, StorageChange, StorageClient, StorageState};
+use statedb::{State, Step, StorageChange, StorageClient, StorageState};
 use support::checks::{CheckResult, Demand, Probe};
 use support::health_warning::{Topic, finding};
 use support::os;
@@ -26,15 +26,11 @@ use crate::driver::Driver;
 use crate::fencer::LAST_TIMEOUT;
 use crate::in_flight::{has_stuck_smbd, until_no_smbd_is_dying};
 use crate::watchdog::AtExit;
-use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, RETRY_INTERVAL, Storage, host_name};
+use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, RETRY_INTERVAL, Storage, host_name, may_have_clients};
 
 /// How long a new `smbd` waits for all mounts to work. After this time, it serves the shares on the working
 /// mounts.
 const MOUNTS_TIMEOUT: Duration = Duration::from_secs(5);
-
-pub(crate) fn may_have_clients(state: &State, node: NodeId) -> bool {
-    state.is_service_up(node) && !state.is_drained(node)
-}
 
 impl Storage {
     /// Whether this node objects to being fenced. It objects unless it has itself seen a reason for the

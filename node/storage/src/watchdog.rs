@@ -26,8 +26,7 @@ use tracing::{info, warn};
 
 use crate::context::Context;
 use crate::driver::Driver;
-use crate::own_client::may_have_clients;
-use crate::{POLL_INTERVAL, Storage};
+use crate::{POLL_INTERVAL, Storage, may_have_clients};
 
 /// How soon after the last feeding the machine is reset. It leaves a node without a lease [`IN_FLIGHT_MAX`]
 /// for an outage, and about as long again to show that its writes have ended.

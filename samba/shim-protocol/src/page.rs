@@ -27,7 +27,7 @@
 //!    1120        8  expected_until_ns            until when an smbd without a lease holds its clients
 //!    1128        4  rehearsal_port               the source port of the sidecar's last SMB connection
 //!    1132        4  storage                      one bit for each field of StorageTraits
-//!    1136        8  slowest_clock_ns             the earliest time of day of any node, minus CLOCK; 0 unknown
+//!    1136        8  slowest_clock_ns             the file servers' earliest time, minus CLOCK; 0 unknown
 //!    1144       24  waiting                      the fields of Waiting, in their order
 //!    4088        8  times_fenced                 how often the self-fence has ended an instance
 //!    4096     rest  filter                       a Bloom filter with two bits for each tracked key

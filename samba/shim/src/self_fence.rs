@@ -12,7 +12,7 @@
 //! | event | what ends the process, and when |
 //! |---|---|
 //! | the lease is not extended: no quorum, or no sidecar | the timer, after the longest wait |
-//! | a request to the storage has not ended | the timer, when the storage's fence no longer covers that request |
+//! | a request to the storage has not ended | the timer, when the storage's fence no longer covers it |
 //! | the process is stopped, or hangs | the timer, at the end of the lease |
 //! | the self-fence thread is starved of CPU time | the timer, at its last deadline; [`kills`] reports it |
 //! | the machine is suspended | the timer, on resume: the timer's clock includes the suspension |

@@ -18,7 +18,7 @@ async fn until_equal(cluster: &Cluster) {
     wait::until!(files(0) == files(1), "the copy of the authority");
 }
 
-#[test(Samba, Long)]
+#[test(Samba, Ci)]
 async fn the_second_file_server_admits_a_node_when_the_first_is_lost_and_a_voter_cannot() {
     let options = ClusterOptions { nodes: 4, voters: 2, spares: 1, ..pair() };
     let Logged(cluster) = &mut Logged(Cluster::start(options).await.unwrap());

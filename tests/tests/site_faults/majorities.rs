@@ -46,7 +46,7 @@ async fn a_server_that_has_crashed_serves_without_the_other() {
 }
 
 /// No barrier can be committed between the crashes, but the leader has every entry.
-#[test(Samba, Long)]
+#[test(Samba, Ci)]
 async fn the_leader_keeps_its_clients_if_both_others_crash_at_once_and_one_returns() {
     let Logged(cluster) = &mut Logged(Cluster::start(pair()).await.unwrap());
     cluster.lead(0).await.unwrap();

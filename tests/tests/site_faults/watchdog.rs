@@ -67,7 +67,7 @@ async fn pull_the_plug(site: &mut Site) -> Duration {
     began.elapsed()
 }
 
-#[test(Samba, Networks, Long)]
+#[test(Samba, Networks, Ci)]
 fn a_watchdog_saves_the_handles_of_a_machine_without_power() {
     in_network(async {
         let mut site = Site::start(pair(), harmless_watchdog).await;
