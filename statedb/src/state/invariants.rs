@@ -31,10 +31,9 @@ impl State {
         event_numbers_only_grow(before, self);
         for open in self.opens() {
             if let Some(earlier) = before.open(open.description.durable_file_id) {
-                // A single command can close an open of a dead node and then give the same id to a new open.
-                // `earlier` and `open` are then unrelated, so do not compare them.
-                let may_be_closed = before.declared_down_at(earlier).is_some();
-                if may_be_closed && !earlier.description.is_same_open(&open.description) {
+                // A single command can close an open of a dead node and then give the same id to a new open,
+                // even one with the same identity. `earlier` and `open` are then unrelated.
+                if before.declared_down_at(earlier).is_some() && open.opened_at == self.now() {
                     continue;
                 }
                 opens_stay_the_same_open(earlier, open);
@@ -311,4 +310,47 @@ fn expired_opens_do_not_come_back(earlier: &Open, later: &Open, after: &State) {
 
 fn event_numbers_only_grow(before: &State, after: &State) {
     assert!(after.next_event() >= before.next_event(), "the number of the next event went back");
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::fixtures::{DEADLINE, ID, OWNER, description};
+    use crate::state::{
+        Arbiter, Command, Instance, Limits, NodeId, OpenDescription, Oplock, Origin, Outcome, Owner, Request,
+        State, Timestamp, Update,
+    };
+
+    #[test]
+    fn a_grant_that_closes_an_expired_open_and_reuses_its_identity_is_no_reclaim() {
+        let other = Owner { node: NodeId(2), ..OWNER };
+        let register = |owner: Owner| {
+            let instance = Instance([owner.node.0 as u8; 16]);
+            Command::RegisterNode { node: owner.node, instance, arbiter: Arbiter::SmbCluster }
+        };
+        let ask = |owner, sequence, request| Command::FromSmbServer {
+            origin: Origin { owner, sequence, first_outstanding: sequence },
+            request,
+        };
+        let grant = |id| Request::Grant(Box::new(description(id)));
+        let uncached = OpenDescription { oplock: Oplock::None, ..description(ID.0) };
+        let mut state = State::new(Limits { opens_per_entry_max: 1, ..Limits::DEFAULT });
+        for command in [
+            register(OWNER),
+            register(other),
+            ask(OWNER, 0, grant(ID.0)),
+            ask(OWNER, 1, grant(ID.0 + 1)),
+            ask(OWNER, 2, Request::Disconnect(ID)),
+            ask(other, 0, Request::Update(Update { opens: vec![uncached], ..Update::default() })),
+            Command::NodeDown { node: OWNER.node, incarnation: OWNER.incarnation, silence: None },
+        ] {
+            state.apply(state.next_log_id(1), Timestamp(0), &command);
+        }
+        let before = state.clone();
+        assert!(before.open(ID).is_some_and(|open| open.has_expired(DEADLINE)));
+        assert_eq!(
+            state.apply(state.next_log_id(1), DEADLINE, &ask(other, 1, grant(ID.0))),
+            Outcome::Granted
+        );
+        state.check_step_from(&before);
+    }
 }
