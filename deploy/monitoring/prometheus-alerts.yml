@@ -57,6 +57,16 @@ groups:
           summary: No node of the cluster {{ $labels.cluster }} serves clients.
           runbook: docs/operating/runbook.md#holdfastnonodeserves
 
+      - alert: HoldfastClientsNotServed
+        expr: >-
+          max by (cluster) (holdfast_condition{condition=~"failing-over|partly-serving|not-serving"}
+          and ignoring (condition) holdfast_has_quorum == 1) == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Clients of the cluster {{ $labels.cluster }} wait for a failover, or cannot use a share.
+          runbook: docs/operating/runbook.md#holdfastclientsnotserved
+
       - alert: HoldfastNeedsAttention
         expr: max by (cluster, id) (holdfast_finding) > 0
         for: 10m

@@ -205,6 +205,9 @@ pub struct ShareSection {
     /// The share's options that can make smbd refuse a client, one per line. The list contains only options
     /// whose effect a takeover rehearsal does not test.
     pub refusals: String,
+    /// The share's options whose effect a rehearsal cannot try for all names and operations, one per line:
+    /// the patterns of `veto files`, and the audit modules with their options.
+    pub untried_options: String,
     /// The VFS modules that the share's `vfs objects` option lists.
     modules: Vec<String>,
     /// The volume for the module `glusterfs`, as `SERVERS:VOLUME`. If no servers are given, the module
@@ -399,6 +402,12 @@ impl SambaConfig {
         section(share.as_str()).or_else(usershare).or_else(|| section(HOMES))
     }
 
+    /// Whether an `include` has a variable, so that some clients may get shares that are not listed here.
+    #[must_use]
+    pub fn has_client_includes(&self) -> bool {
+        self.printed.lines().any(|line| line.trim_start().starts_with("include = ") && line.contains('%'))
+    }
+
     /// Finds each `unprotected` share whose path equals, contains or lies inside the path of a protected
     /// share. Symbolic links and mounts are not considered.
     pub fn unprotected_overlaps<'a>(
@@ -540,6 +549,7 @@ impl TestparmOutput {
             maps_file_ids: modules.iter().any(|name| FILE_ID_MODULES.contains(&name.as_str())),
             is_available: self.parameter(section, "available") != yes_or_no(false),
             refusals: self.refusals(section),
+            untried_options: self.untried_options(section, &modules),
             admits_guests: self.is_set(section, "guest ok"),
             has_preexec: !self.parameter(section, "root preexec").is_empty(),
             modules,
@@ -558,6 +568,24 @@ impl TestparmOutput {
             dfs_problems: self.wrong_dfs_options(section).collect(),
             is_relaxed: self.durability(section) == RELAXED,
         }
+    }
+
+    /// See [`ShareSection::untried_options`].
+    fn untried_options(&self, section: &str, modules: &[String]) -> String {
+        let sections = [GLOBAL, section].into_iter().filter_map(|name| self.indices.get(name));
+        let options = BTreeMap::from_iter(sections.flat_map(|index| &self.sections[*index].parameters));
+        let is_untried = |name: &str| name.starts_with("veto files") || name.contains("audit:");
+        // MS-SMB2 3.2.5.2 lets a client refuse a server whose limits are below 64 KiB.
+        let is_tiny = |name: &str, value: &str| {
+            ["smb2 max read", "smb2 max write", "smb2 max trans"].contains(&name)
+                && value.parse().is_ok_and(|bytes: u64| bytes < 65536)
+        };
+        let options = options
+            .into_iter()
+            .filter(|(name, value)| (is_untried(name) && !value.is_empty()) || is_tiny(name, value));
+        let modules = modules.iter().filter(|name| name.ends_with("audit"));
+        let options = options.map(|(name, value)| format!("{name} = {value}\n"));
+        options.chain(modules.map(|name| format!("the module {name}\n"))).collect()
     }
 
     /// Lists the share's options that can cause a client to be refused, for [`ShareSection::refusals`].

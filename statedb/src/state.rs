@@ -67,6 +67,7 @@ pub use databases::{
     Staged, Transaction,
 };
 pub use delete_on_close::{DeletePending, DeleteState};
+pub use drain::DrainCause;
 pub use event::{Event, EventKind, Subject};
 pub use fence_target::{FenceTarget, FenceTerms, FencedMachine, SESSIONS_MAX, StorageSession, TargetChange};
 pub use file_state::{FileChanging, FileStamp, FileState, FileSynced};
@@ -252,7 +253,10 @@ impl State {
             Command::Observe(_) | Command::ComputeDigest | Command::Barrier | Command::Canary => {
                 Ok(Outcome::Updated)
             }
-            Command::DrainNode { node } => self.drain_node(*node),
+            Command::DrainNode { node } => self.drain_node(*node, DrainCause::Operator),
+            Command::StopNode { node } if self.is_drained(*node) => Ok(Outcome::Updated),
+            Command::StopNode { node } => self.drain_node(*node, DrainCause::Stop),
+            Command::StartNode { node } => self.end_drain(*node, DrainCause::Stop),
             Command::Remediate(remedy) => self.remediate(remedy),
             Command::UndrainNode { node } => self.undrain_node(*node),
             Command::ReportHook(report) => {

@@ -1270,8 +1270,11 @@ impl Cluster {
 
     /// Lets a drained node have clients again.
     pub async fn undrain(&self, node: usize) -> Result<()> {
-        let answer =
-            self.operator(node).await?.undrain_node(UndrainNodeRequest { node_id: node_id(node) }).await;
+        let answer = self
+            .operator(node)
+            .await?
+            .undrain_node(UndrainNodeRequest { node_id: node_id(node), after_stop: false })
+            .await;
         answer.map(drop).with_context(|| no_answer(node))
     }
 
@@ -1304,13 +1307,18 @@ impl Cluster {
 
     /// All opens, as a node's sidecar knows them.
     pub async fn opens(&self, node: usize) -> Result<Vec<Open>> {
+        Ok(self.predicted_opens(node).await?.into_iter().map(|(open, _)| open).collect())
+    }
+
+    /// Like [`Self::opens`], with what would become of each if its node died now.
+    pub async fn predicted_opens(&self, node: usize) -> Result<Vec<(Open, proto::pb::ops::v1::Prediction)>> {
         let listing = async {
             let mut messages =
                 self.operator(node).await?.handles(HandlesRequest::default()).await?.into_inner();
             let mut opens = Vec::new();
             while let Some(message) = messages.message().await? {
-                for open in message.opens {
-                    opens.push(open.try_into()?);
+                for (at, open) in message.opens.into_iter().enumerate() {
+                    opens.push((open.try_into()?, message.predictions.get(at).copied().unwrap_or_default()));
                 }
             }
             anyhow::Ok(opens)
@@ -1380,7 +1388,7 @@ impl Cluster {
             .map_err(|wait| self.timed_out(wait))
     }
 
-    /// Waits until a node says that every durable handle is protected.
+    /// Waits until a node says that the cluster is protected.
     pub async fn wait_for_protection(&mut self, node: usize) -> Result<StatusResponse> {
         // A sidecar without an SMB service never sets `is_protected`. In a cluster without Samba, we
         // therefore wait until the cluster can tolerate a node failure.

@@ -128,7 +128,10 @@ async fn every_command_answers_its_question() {
 
     // Begin with a healthy cluster in which one client opens a file.
     cluster.wait_until("every handle protected", 1, |status| status.is_protected).await.unwrap();
-    assert_eq!(printed(&operator.ask(&cluster, 1, "shares", &[]), 0), "SHARE  SERVED BY  HANDLES\n");
+    assert_eq!(
+        printed(&operator.ask(&cluster, 1, "shares", &[]), 0),
+        "SHARE  SERVED BY  NOW  FAILOVER  HANDLES  WOULD SURVIVE\n"
+    );
     let client = SimulatedClient::new("data");
     let open = client.open(&servers[0], "plans/report.odt").await.unwrap();
     cluster.catch_up(1).await.unwrap();
@@ -136,10 +139,7 @@ async fn every_command_answers_its_question() {
     let id = durable_file_id.to_string();
     let status = &operator.ask_json(&cluster, 1, "status", &[])[0];
     assert_eq!((&status["protected"], &status["failure_tolerance"]), (&true.into(), &1.into()), "{status:#}");
-    assert_says(
-        &text(&operator.ask(&cluster, 1, "status", &[]).stdout),
-        &["Every durable handle is protected"],
-    );
+    assert_says(&text(&operator.ask(&cluster, 1, "status", &[]).stdout), &["Protected: "]);
     assert_eq!(operator.ask_json(&cluster, 1, "nodes list", &[]).len(), 3);
     assert_says(&printed(&operator.ask(&cluster, 1, "shares", &[]), 0), &["data", "files1"]);
 

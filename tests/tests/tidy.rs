@@ -160,7 +160,7 @@ const LAYERS: [(&str, Option<&[&str]>); 24] = [
     ("samba/clusterd", Some(&["shim-protocol", "proto", "samba", "statedb"])),
     ("node/support", Some(&["shim-protocol", "proto", "statedb"])),
     ("node/remediation", Some(&["statedb", "support"])),
-    ("node/verdict", Some(&["proto", "support"])),
+    ("node/verdict", Some(&["proto", "statedb", "support"])),
     // The cluster crate knows nothing of Samba.
     ("node/cluster", Some(&["proto", "statedb", "support"])),
     ("node/steering", None),

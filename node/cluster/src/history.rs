@@ -221,7 +221,7 @@ impl ReplicatedHistory {
             let (cause, silence) = match input.command {
                 Command::NodeDown { silence: Some(silence), .. } => (Cause::Silent, Some(*silence)),
                 Command::NodeDown { silence: None, .. } => (Cause::Ended, None),
-                Command::DrainNode { .. } => (Cause::Drained, None),
+                Command::DrainNode { .. } | Command::StopNode { .. } => (Cause::Drained, None),
                 Command::Remediate(_) => (Cause::Unhealthy, None),
                 _ => (Cause::Replaced, None),
             };
@@ -370,7 +370,9 @@ impl ReplicatedHistory {
         let from = match transition.kind {
             TransitionKind::Orphaned { from }
             | TransitionKind::Disconnected { from }
-            | TransitionKind::Closed { loss: Loss::SmbService(from), .. } => Some(from.into()),
+            | TransitionKind::Closed { loss: Loss::SmbService(from) | Loss::Drain(from), .. } => {
+                Some(from.into())
+            }
             TransitionKind::Closed { loss: Loss::Nothing, reason: Some(_) } => drained.map(Into::into),
             // A claimed open still counts as waiting until its reclaim is granted.
             TransitionKind::Claimed => {
@@ -453,6 +455,7 @@ impl ReplicatedHistory {
         let (kind, opens) = match kind {
             ObservationKind::Placed { orphans } => (StepKind::Placed, *orphans),
             ObservationKind::Admitted => (StepKind::Admitted, 0),
+            ObservationKind::NeverDurable { opens } => return failover.never_durable = *opens,
         };
         note_step(failover, kind, self.position.unix_ms, Some(*node), opens);
     }

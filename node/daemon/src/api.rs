@@ -1,7 +1,9 @@
 //! The node's API for operators, monitoring, and SMB servers without a shim.
 
 pub(crate) mod authority;
+pub(crate) mod evidence;
 pub(crate) mod exchange;
+pub(crate) mod firewall;
 pub mod http;
 pub(crate) mod key;
 pub(crate) mod parts;

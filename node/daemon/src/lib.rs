@@ -361,6 +361,7 @@ async fn start_parts(
         addresses,
         own_addresses: Arc::new(own_addresses),
         dfs_warning: HealthWarning::default(),
+        untried_addresses: HealthWarning::default(),
         disk_space: Arc::default(),
         reports: Reports::default(),
     })

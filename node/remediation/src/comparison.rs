@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use statedb::{Node, NodeId, State};
-use support::checks::{Check, CheckResult, Demand, Probe, Suspects};
+use support::checks::{Check, CheckResult, Probe, Suspects};
 
 use crate::view::{Cluster, Report};
 
@@ -36,6 +36,8 @@ const NEW_FOR: Duration = Duration::from_secs(8);
 /// reason to act to the strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Comparison {
+    /// The node is a standby, and may get what the probe tests only when it takes over.
+    Expected,
     /// The probe has never worked on this node. That is a mistake in its setup, and not a failure.
     NeverWorked,
     /// None of the nodes that could take the clients would serve them better.
@@ -55,6 +57,14 @@ pub(crate) enum Comparison {
 /// Compares node `id`, whose report `own` contains `fault`, with each other node that could take its clients.
 /// Returns the result that gives the strongest reason to act.
 pub(crate) fn compare(cluster: &Cluster<'_>, id: NodeId, own: &Report, fault: &Check) -> Comparison {
+    let may_come_with_takeover = match fault.probe {
+        Probe::Monitor => true,
+        Probe::Logon => !cluster.state.is_service_up(id),
+        _ => false,
+    };
+    if own.is_standby && own.clients == 0 && may_come_with_takeover {
+        return Comparison::Expected;
+    }
     if fault.has_lasted() < CONFIRMED_AFTER {
         return Comparison::Unconfirmed;
     }
@@ -124,7 +134,7 @@ fn is_confirmed(fault: &Check, success: &Check) -> bool {
 /// node cannot serve any client.
 fn is_worse_elsewhere(own: &Report, fault: &Check, theirs: &Report) -> bool {
     let is_needed_here =
-        |probe| own.check(probe).is_some_and(|check| check.works() && check.demand == Demand::InUse);
+        |probe| own.check(probe).is_some_and(|check| check.works() && check.demand.is_in_use);
     theirs.faults().any(|their_fault| {
         theirs.fails_all_clients(their_fault)
             || (is_needed_here(&their_fault.probe) && !own.fails_all_clients(fault))

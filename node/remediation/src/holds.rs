@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use derive_more::Display;
-use statedb::{NodeId, RemediationLimit, Step, StorageState};
+use statedb::{DrainCause, NodeId, RemediationLimit, Step, StorageState};
 use support::checks::{Check, CheckResult, Probe};
 
 use crate::comparison::Comparison;
@@ -91,7 +91,7 @@ fn other_action(cluster: &Cluster<'_>, id: NodeId, step: Step) -> Option<NodeId>
         let has_clients = cluster.reports.get(&other).is_some_and(|report| report.clients > 0);
         let is_unreleased = cluster.storage_state(other) == Some(StorageState::Due);
         let last_step = cluster.state.remediation(other).and_then(|record| record.last_step);
-        cluster.state.node(other).is_some_and(|node| node.is_unhealthy)
+        cluster.state.node(other).is_some_and(|node| node.is_drained_for(DrainCause::Unhealthy))
             && (has_clients || is_unreleased)
             && last_step.is_some_and(|step| cluster.age(step) < ACTION_TIMEOUT)
     };

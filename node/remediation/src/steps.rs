@@ -6,7 +6,7 @@ use std::fmt;
 use std::time::Duration;
 
 use statedb::{InForce, Node, NodeId, Step, StorageState};
-use support::checks::{Check, CheckResult, Demand, Probe};
+use support::checks::{Check, CheckResult, Probe};
 
 use crate::comparison::{Comparison, compare, does_better};
 use crate::view::{Cluster, Report};
@@ -58,7 +58,10 @@ impl<'a> Wanted<'a> {
             Comparison::Standby(other) | Comparison::StoppedStandby(other) => {
                 format!(", and node {other} is a standby")
             }
-            Comparison::NeverWorked | Comparison::NoBetterNode | Comparison::Unconfirmed => String::new(),
+            Comparison::Expected
+            | Comparison::NeverWorked
+            | Comparison::NoBetterNode
+            | Comparison::Unconfirmed => String::new(),
         };
         let reason = format!("the probe \"{}\" fails{elsewhere}: {}", fault.probe, fault.reason);
         Self { step, check: Some(fault), comparison: Some(comparison), reason }
@@ -148,7 +151,7 @@ struct Server<'a> {
 impl<'a> Server<'a> {
     fn steps_against(&self, fault: &Check, comparison: Comparison) -> Vec<Step> {
         let mut steps = Vec::new();
-        if comparison == Comparison::Unconfirmed {
+        if [Comparison::Unconfirmed, Comparison::Expected].contains(&comparison) {
             return steps;
         }
         if self.should_cordon() {
@@ -179,15 +182,18 @@ impl<'a> Server<'a> {
         if self.node.drained_at.is_some() || !self.cluster.state.is_service_up(self.id) {
             return false;
         }
-        match (fault.result, fault.demand) {
+        // A request that hangs cannot be counted, because its process hangs too.
+        let may_wait = fault.result == CheckResult::Hangs && fault.demand.is_in_use;
+        match fault.result {
             // Draining an idle node disconnects nobody, and moves its address to a node that can serve new
             // clients.
             _ if self.report.is_idle() => self.may_have_address(),
             // An overloaded server is not broken, and its clients would only overload the next server.
-            (CheckResult::Overloaded, _) => false,
-            (_, Demand::Unspecified) => false,
-            (CheckResult::Fails | CheckResult::Hangs, Demand::InUse) => true,
-            _ => fault.has_lasted() >= NEWCOMERS_FAIL_FOR,
+            CheckResult::Overloaded => false,
+            _ if self.report.fails_all_clients(fault) => true,
+            _ if !fault.demand.is_felt && !may_wait => false,
+            CheckResult::Fails | CheckResult::Hangs => true,
+            _ => self.report.clients == 0 || fault.has_lasted() >= NEWCOMERS_FAIL_FOR,
         }
     }
 
@@ -219,7 +225,7 @@ impl<'a> Server<'a> {
         // them. They start to wait only once this node's `smbd` has ended. So if the storage fails for all of
         // its clients anyway, end `smbd` at once instead of waiting for the drain to stall.
         let delays_takeover = is_attached && !serves_some;
-        fault.demand == Demand::InUse && (has_stalled || delays_takeover)
+        fault.demand.is_in_use && (has_stalled || delays_takeover)
     }
 
     fn end_stuck_drain(&self) -> Option<Wanted<'a>> {
@@ -251,7 +257,7 @@ impl<'a> Server<'a> {
         }
         // Remount only if the mount returns errors and is not in use. If the mount merely hangs, it may still
         // recover and keep its buffered writes.
-        let is_replaceable = fault.result == CheckResult::Fails && fault.demand != Demand::InUse;
+        let is_replaceable = fault.result == CheckResult::Fails && !fault.demand.is_in_use;
         match self.cluster.storage_state(self.id)? {
             StorageState::Due => Some(Step::Fence),
             StorageState::Attached | StorageState::Released if is_replaceable && self.in_force.is_some() => {
@@ -280,7 +286,7 @@ impl<'a> Server<'a> {
         let cluster = self.cluster;
         let is_useless = |theirs: &Report| {
             theirs.faults().any(|fault| {
-                let fails_clients = fault.demand == Demand::InUse && fault.result != CheckResult::Overloaded;
+                let fails_clients = fault.demand.is_in_use && fault.result != CheckResult::Overloaded;
                 fails_clients && does_better(theirs, fault, self.report)
             })
         };

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use statedb::{NodeId, Repeated, State, Step, StorageState, Votes};
-use support::checks::{Check, Demand, Probe};
+use support::checks::{Check, Probe};
 
 /// The initial backoff after an action. It doubles with each repetition, up to [`WAIT_MAX`].
 const WAIT: Duration = Duration::from_secs(10);
@@ -44,6 +44,8 @@ pub struct Report {
     /// Whether the node could serve clients if all its `checks` passed. The node must have finished starting
     /// and be able to commit. Its `smbd` must either be running or be under the control of a cluster manager.
     pub could_serve: bool,
+    /// Whether the node gets the storage, or starts its `smbd`, only when it takes over.
+    pub is_standby: bool,
 }
 
 impl Report {
@@ -70,10 +72,10 @@ impl Report {
         let serves_others = |check: &Check| {
             let is_of_same_kind =
                 std::mem::discriminant(&check.probe) == std::mem::discriminant(&fault.probe);
-            is_of_same_kind && check.works() && check.demand == Demand::InUse
+            is_of_same_kind && check.works() && check.demand.is_in_use
         };
         fault.is_outage()
-            && fault.demand == Demand::InUse
+            && fault.demand.is_in_use
             && fault.probe != Probe::Monitor
             && !self.checks.iter().any(serves_others)
     }

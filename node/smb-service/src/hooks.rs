@@ -14,14 +14,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::replica::Replica;
-use proto::pb::ops::v1::{Cost, Finding};
+use proto::pb::ops::v1::Finding;
 use rustix::process::geteuid;
 use statedb::{Command, EventKind, HookReport, Incarnation, NodeId, ShareName};
 use support::checks::{CheckResult, Checks, Probe};
-use support::health_warning::{HealthWarning, Topic, finding};
+use support::health_warning::{HealthWarning, Topic};
 use support::os;
 use support::program::{self, end_of};
-use support::survey::{Found, Survey};
+use support::survey::Survey;
 use tokio::process;
 use tokio::sync::{Mutex, MutexGuard, Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -196,10 +196,7 @@ impl Hooks {
                 result,
                 failure.as_ref().map_or("", |found| &found.text),
             );
-            if !programs.is_empty() || survey.has(Topic::Monitor) {
-                let found = Found { faults: failure.is_some().into(), ..failure.into() };
-                survey.prove(Topic::Monitor, began_at.into(), found);
-            }
+            survey.prove(Topic::Monitor, began_at.into(), failure.into());
             checks.pause(&Probe::Monitor, MONITOR_INTERVAL).await;
         }
     }
@@ -210,7 +207,7 @@ impl Hooks {
             if let Err((result, why)) = run_monitor(program, deadline, self.replica.id()).await {
                 let name = program.file_name().unwrap_or_default().display();
                 let text = format!("the hook `{name} monitor` has failed {why}");
-                return (result, Some(finding(Cost::Protection, text)));
+                return (result, Some(Topic::Monitor.finding(text)));
             }
         }
         (CheckResult::Works, None)

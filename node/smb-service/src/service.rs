@@ -55,6 +55,12 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// consequence is a false warning about a non-durable open.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The pause between two counts of the opens that are not durable. It is the time of the last count times
+/// [`COUNT_PAUSE_FACTOR`], within these bounds.
+const COUNT_INTERVAL: Duration = Duration::from_secs(5);
+const COUNT_INTERVAL_MAX: Duration = Duration::from_secs(300);
+const COUNT_PAUSE_FACTOR: u32 = 400;
+
 /// Backlog of the listening socket.
 const BACKLOG: u32 = 1024;
 
@@ -72,6 +78,8 @@ pub struct SmbService {
     config: SambaConfig,
     /// The warnings about other `smbd`s on this machine. See [`Self::strangers`].
     strangers: Arc<HealthWarning>,
+    /// See [`Self::non_durable_count`].
+    non_durable_count: AtomicU64,
     /// The shares that had `relaxed` clients when the previous sidecar ended. The set is cleared once `smbd`
     /// has reconnected.
     earlier_relaxed: Mutex<BTreeSet<ShareName>>,
@@ -145,6 +153,7 @@ impl SmbService {
             emptied_for: Arc::default(),
             config: samba.clone(),
             strangers: Arc::default(),
+            non_durable_count: AtomicU64::new(0),
             earlier_relaxed: Mutex::new(relaxed),
             _run_dir_lock: run_dir_lock,
         };
@@ -198,7 +207,7 @@ impl SmbService {
         }
     }
 
-    fn start_tasks(&self, addresses: Arc<OwnAddresses>, stop: &CancellationToken) {
+    fn start_tasks(self: &Arc<Self>, addresses: Arc<OwnAddresses>, stop: &CancellationToken) {
         let Registrar { context, smbd, crashed_processes, coordination, .. } = &*self.registrar;
         let registrar = || Arc::clone(&self.registrar);
         tasks::spawn("unclaimed-lease", registrar().end_unclaimed_lease());
@@ -214,6 +223,7 @@ impl SmbService {
         let ending = registrar();
         let end_incarnation = Box::new(move |owner| ending.end_incarnation(owner));
         coordination.start(context, crashed_processes, end_incarnation, stop);
+        tasks::spawn_until(stop, "non-durable-count", Arc::clone(self).count_non_durable_opens());
         let found = Arc::default();
         let search = strangers::watch(
             self.config.clone(),
@@ -249,6 +259,43 @@ impl SmbService {
         let mut opens = self.read_non_durable_opens().await?;
         opens.retain(|open| before.contains(&open.made_by));
         Some(opens)
+    }
+
+    /// How many opens [`Self::non_durable_opens`] has found a few seconds ago.
+    pub fn non_durable_count(&self) -> u64 {
+        self.non_durable_count.load(Ordering::Relaxed)
+    }
+
+    async fn count_non_durable_opens(self: Arc<Self>) {
+        let replica = &self.registrar.context.replica;
+        loop {
+            let mut pause = COUNT_INTERVAL;
+            if self.clients().unwrap_or(0) == 0 {
+                self.non_durable_count.store(0, Ordering::Relaxed);
+            } else if !replica.read(|state| state.has_any_orphans() || state.clients_wait()) {
+                // The count would keep the databases from a failover that needs them.
+                let began_at = Instant::now();
+                if let Some(opens) = self.read_non_durable_opens().await {
+                    let is_settled = |open: &&NonDurableOpen| {
+                        open.made_at().elapsed().is_ok_and(|age| age >= CREATE_TIMEOUT)
+                    };
+                    self.non_durable_count
+                        .store(opens.iter().filter(is_settled).count() as u64, Ordering::Relaxed);
+                }
+                pause = (began_at.elapsed() * COUNT_PAUSE_FACTOR).clamp(COUNT_INTERVAL, COUNT_INTERVAL_MAX);
+            }
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// The layout of the running Samba's records, which says by which rules it gives handles back.
+    pub fn layout(&self) -> Option<shim_protocol::Layout> {
+        self.registrar.smbd.layout().ok()
+    }
+
+    /// Sets whether `smbd` reports what becomes of its clients' requests.
+    pub fn set_report_requests(&self, reports: bool) {
+        self.registrar.key_filter.page().set_report_requests(reports);
     }
 
     async fn read_non_durable_opens(&self) -> Option<Vec<NonDurableOpen>> {

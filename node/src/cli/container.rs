@@ -152,10 +152,9 @@ impl Node {
         let refuted = enrolment::until_id_is_refuted(&self.environment, &self.volume, config.node.id);
         let start = async {
             tokio::select! {
-                never = drain::undo(config, &self.volume) => match never {},
+                never = drain::undo(config) => match never {},
                 () = health::until_able_to_take_over(config) => {}
             }
-            drain::forget(&self.volume);
             self.health.enter(Phase::Running);
             info!("this node is ready");
             pending::<Infallible>().await
@@ -166,7 +165,7 @@ impl Node {
             result = refuted => return result,
             never = start => match never {},
         }
-        drain::before_stop(config, &self.volume).await;
+        drain::before_stop(config).await;
         Ok(())
     }
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Args;
 use cluster::pauses::{BRIEF_MAX_MS, recommended_timeout_ms};
 use daemon::config::Config;
-use proto::pb::ops::v1::{Cost, NodeStatus};
+use proto::pb::ops::v1::{Level, NodeStatus, Standing};
 use serde_json::json;
 use support::error_chain::chain;
 
@@ -57,17 +57,18 @@ fn examine(doctor: &Doctor, findings: &mut Findings) -> Result<(Severity, String
     })?;
     findings.ok("sidecar", format!("{} answers, version {}", names::of(status.node_id), status.version));
     let own = status.nodes.iter().filter(|node| node.node_id == status.node_id);
-    for step in own
-        .flat_map(|node| &node.steps)
-        .filter(|step| verdict::StepResult::of(step) == verdict::StepResult::Ok)
-    {
-        findings.ok(&status::step_name(step.step()), status::last_success(step));
+    for cell in own.flat_map(|node| &node.obligations).filter(|cell| cell.standing() == Standing::Proved) {
+        let age = cell.proved_ms_ago.map(|ms| format!(" {} ago", super::output::length(ms)));
+        findings.ok(
+            &verdict::name_of(cell.obligation().as_str_name()),
+            format!("proved{}", age.unwrap_or_default()),
+        );
     }
     advise_on_timeout(&status.nodes, findings);
     for found in &status.findings {
-        match found.cost() {
-            Cost::Nothing => {}
-            Cost::Attention => findings.warning(&found.id, names::added_to(&found.text), ""),
+        match found.level() {
+            Level::Note => {}
+            Level::Warning => findings.warning(&found.id, names::added_to(&found.text), ""),
             _ => findings.problem(&found.id, names::added_to(&found.text), ""),
         }
     }

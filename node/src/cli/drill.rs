@@ -139,7 +139,8 @@ impl Drill<'_> {
 
     async fn undrain(&mut self) -> anyhow::Result<()> {
         while let Some(&node_id) = self.drained.last() {
-            let answer = self.sidecar.ops().undrain_node(UndrainNodeRequest { node_id }).await;
+            let answer =
+                self.sidecar.ops().undrain_node(UndrainNodeRequest { node_id, after_stop: false }).await;
             answer.with_context(|| format!("nodes {:?} stay drained: see `holdfast nodes`", self.drained))?;
             self.drained.pop();
         }

@@ -125,6 +125,8 @@ pub(super) fn failover_json(failover: &Failover) -> Value {
         "lost": failover.lost,
         "unclaimed": unclaimed_in(failover),
         "not_durable": failover.not_durable,
+        "never_durable": failover.never_durable,
+        "held": failover.held,
         "smallest_margin_ms": failover.smallest_margin_ms,
         "outage_ms": outage(failover).map(|(ms, _)| ms),
         "handles": failover.opens.iter().map(handle).collect::<Vec<_>>(),
@@ -155,11 +157,12 @@ pub(super) fn result(failover: &Failover) -> String {
     let unreclaimable = failover.refused.saturating_sub(failover.lost);
     let counts = [
         (failover.reclaimed, format!("reclaimed within {}", seconds(last))),
+        (failover.held.unwrap_or(0), "held until the storage is released or fenced".to_owned()),
         (failover.waiting, "waiting".to_owned()),
         (failover.lost, "lost".to_owned()),
         (unreclaimable, "not reclaimable".to_owned()),
         (unclaimed_in(failover).saturating_sub(unreclaimable), "expired".to_owned()),
-        (failover.not_durable, "not durable".to_owned()),
+        (failover.not_durable + failover.never_durable, "not durable".to_owned()),
     ];
     let counts = counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
     let counts = counts.collect::<Vec<_>>().join(", ");
@@ -221,6 +224,7 @@ fn sentence(failover: &Failover, step: &FailoverStep) -> String {
         FailoverStepKind::NewLeader => format!("{node} becomes the leader"),
         FailoverStepKind::DeclaredDown => format!("the SMB service of {died} is declared down"),
         FailoverStepKind::Drained => format!("{died} is drained: it gets no new clients"),
+        FailoverStepKind::Disconnected => format!("{died} disconnects its first client"),
         FailoverStepKind::StorageReleased => format!("{died} has no writes in flight, and needs no fence"),
         FailoverStepKind::FenceBegun => format!("{node} begins its last attempt at the storage fence"),
         FailoverStepKind::StorageFenced => format!("{died} is fenced at the storage"),
@@ -271,6 +275,11 @@ fn subject(open: &FailoverOpen) -> Option<Subject> {
 /// Returns `None` if the end of the outage is unknown, or if no client is known to be affected.
 fn outage(failover: &Failover) -> Option<(u64, &'static str)> {
     let step = |kind| failover.steps.iter().find(|step| step.kind() == kind);
+    // The clients of a drained node go on working until it disconnects them.
+    let began = step(FailoverStepKind::Disconnected).map_or(0, |step| after(failover, step.unix_ms));
+    if failover.held.is_some() {
+        return Some((after(failover, support::os::unix_ms()), "now, and it goes on"));
+    }
     let (end, until) = if failover.reclaimed > 0 {
         (FailoverStepKind::FirstReclaimed, "the first handle was back")
     } else if step(FailoverStepKind::NoService).is_some() {
@@ -283,10 +292,12 @@ fn outage(failover: &Failover) -> Option<(u64, &'static str)> {
         // a result. So a service was running at the `DeclaredDown` step. With any other cause that is not
         // certain, because the loss of the quorum may have stopped the other nodes too.
         (FailoverStepKind::DeclaredDown, "an SMB service was up again")
+    } else if step(FailoverStepKind::StorageFenced).is_some() {
+        (FailoverStepKind::StorageFenced, "the storage was fenced")
     } else {
         return None;
     };
-    Some((after(failover, step(end)?.unix_ms), until))
+    Some((after(failover, step(end)?.unix_ms).saturating_sub(began), until))
 }
 
 /// Returns the milliseconds from the failover's first step to `unix_ms`.

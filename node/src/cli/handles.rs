@@ -7,8 +7,8 @@ use clap::{Args, Subcommand};
 use daemon::config::Config;
 use proto::convert::close_reason;
 use proto::pb::ops::v1::{
-    CloseHandleRequest, ClosedHandle, ExplainHandleRequest, Found, HandlesRequest, HandlesResponse,
-    ReclaimAttempt,
+    CloseHandleRequest, ClosedHandle, ExplainHandleRequest, Found, HandlesRequest, HandlesResponse, Outlook,
+    Prediction, ReclaimAttempt, Survival,
 };
 use samba::user_names::UserNames;
 use serde_json::{Value, json};
@@ -133,7 +133,7 @@ fn list(list: List) -> anyhow::Result<()> {
         while let Some(part) = node.next(&mut parts).await? {
             let (clock, opens) = decode(part, &mut names)?;
             listed += opens.len() as u64;
-            last = opens.last().map(|open| open.description.durable_file_id).or(last);
+            last = opens.last().map(|(open, _)| open.description.durable_file_id).or(last);
             let read = print(&match query.output {
                 Output::Json => json_lines(opens.iter().map(|open| open_json(open, clock, &names))),
                 Output::Table => rows.page(opens.iter().map(|open| row(open, clock, &names))),
@@ -172,17 +172,54 @@ impl Clock {
 
 /// Decodes one batch of opens, and adds the names of their users to `names`. The name lookup may take
 /// seconds.
-pub(super) fn decode(part: HandlesResponse, names: &mut UserNames) -> anyhow::Result<(Clock, Vec<Open>)> {
+pub(super) fn decode(part: HandlesResponse, names: &mut UserNames) -> anyhow::Result<(Clock, Vec<Listed>)> {
     let clock = Clock { now: Timestamp(part.now_ms), unix_origin_ms: part.unix_origin_ms };
     let opens: Result<Vec<_>, _> = part.opens.into_iter().map(Open::try_from).collect();
     let opens = opens.context("the node sent an invalid open")?;
     names.learn(opens.iter().map(|open| &*open.description.durable_owner.0));
-    Ok((clock, opens))
+    let predictions = part.predictions.into_iter().chain(std::iter::repeat(Prediction::default()));
+    Ok((clock, opens.into_iter().zip(predictions).collect()))
 }
 
-const HEADER: [&str; 7] = ["ID", "FILE", "USER", "CLIENT", "SINCE", "CACHE", "STATE"];
+/// An open, and what would become of it if its node died now.
+pub(super) type Listed = (Open, Prediction);
 
-fn row(open: &Open, clock: Clock, names: &UserNames) -> [String; HEADER.len()] {
+/// Whether an open would come back: "yes", "no", "maybe" or "unverified". All but the first have a reason.
+fn would_survive(prediction: Prediction) -> (&'static str, Option<&'static str>) {
+    match (prediction.survival(), prediction.outlook()) {
+        (Survival::Survives | Survival::SeveralOpens, Outlook::NoSpare) => ("no", Some("no node is spare")),
+        (Survival::Survives | Survival::SeveralOpens, Outlook::WouldFail | Outlook::Local) => {
+            ("no", Some("its share would not fail over"))
+        }
+        (Survival::Survives, Outlook::Protected) => ("yes", None),
+        (Survival::Survives | Survival::Unspecified, _) => ("unverified", Some("see `holdfast status`")),
+        (survival @ Survival::SeveralOpens, _) => ("maybe", Some(why_lost(survival))),
+        (survival, _) => ("no", Some(why_lost(survival))),
+    }
+}
+
+/// Why an open would or might not come back.
+pub(super) fn why_lost(survival: Survival) -> &'static str {
+    match survival {
+        Survival::NoHandleCaching => "no handle caching",
+        Survival::Breaking => "a break is in progress",
+        Survival::Locked => "locks without write caching",
+        Survival::Stale => "its cache is stale",
+        Survival::Dirty => "changes are not synced",
+        Survival::Refused => "its rehearsal fails",
+        Survival::SeveralOpens => "this Samba refuses it beside another open",
+        Survival::Survives | Survival::Unspecified => "unknown",
+    }
+}
+
+fn prediction_text(prediction: Prediction) -> String {
+    let (answer, reason) = would_survive(prediction);
+    reason.map_or(answer.to_owned(), |reason| format!("{answer}: {reason}"))
+}
+
+const HEADER: [&str; 8] = ["ID", "FILE", "USER", "CLIENT", "SINCE", "CACHE", "STATE", "SURVIVES"];
+
+fn row((open, prediction): &Listed, clock: Clock, names: &UserNames) -> [String; HEADER.len()] {
     let description = &open.description;
     [
         description.durable_file_id.to_string(),
@@ -200,6 +237,7 @@ fn row(open: &Open, clock: Clock, names: &UserNames) -> [String; HEADER.len()] {
                 format!("{} left", length(until.since(clock.now).0))
             }
         },
+        prediction_text(*prediction),
     ]
 }
 
@@ -208,7 +246,7 @@ fn or_dash(text: &str) -> &str {
 }
 
 /// The share name and the path of the open file, as the client sees them.
-fn file(open: &Open) -> String {
+pub(super) fn file(open: &Open) -> String {
     format!("{}/{}", open.description.share, open.description.path)
 }
 
@@ -220,7 +258,7 @@ fn cache(open: &Open) -> String {
     }
 }
 
-pub(super) fn open_json(open: &Open, clock: Clock, names: &UserNames) -> Value {
+pub(super) fn open_json((open, prediction): &Listed, clock: Clock, names: &UserNames) -> Value {
     let description = &open.description;
     let (state, node) = match open.state {
         OpenState::Connected { owner, .. } => ("connected", Some(owner.node.0)),
@@ -256,6 +294,9 @@ pub(super) fn open_json(open: &Open, clock: Clock, names: &UserNames) -> Value {
         })).collect::<Vec<_>>(),
         "delete_on_close": description.delete_on_close,
         "dirty": description.is_dirty(),
+        "would_survive": would_survive(*prediction).0,
+        "would_survive_reason": would_survive(*prediction).1,
+        "survival": verdict::name_of(prediction.survival().as_str_name()),
     })
 }
 
@@ -272,7 +313,7 @@ fn show(one: &One) -> anyhow::Result<()> {
 }
 
 /// Formats an open for `holdfast handles show`, with one property on each line.
-fn details(open: &Open, clock: Clock, names: &UserNames) -> String {
+fn details((open, prediction): &Listed, clock: Clock, names: &UserNames) -> String {
     let description = &open.description;
     let sid = &*description.durable_owner.0;
     let user = match names.of(sid) {
@@ -291,6 +332,7 @@ fn details(open: &Open, clock: Clock, names: &UserNames) -> String {
         ("client", format!("{} ({})", or_dash(&description.client_address), description.client_guid)),
         ("opened", local_time(clock.unix_ms(open.opened_at))),
         ("state", state(open, clock)),
+        ("survives", prediction_text(*prediction)),
         ("cache", cache(open)),
         ("kind", description.durability.to_string()),
         ("reclaimable", format!("for {} after a disconnect", length(description.durable_open_timeout.0))),

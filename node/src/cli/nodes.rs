@@ -6,13 +6,14 @@ use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use proto::pb::ops::v1::{
     ConfirmFenceRequest, DrainNodeRequest, DrainNodeResponse, Failover, NonDurableOpen, StatusResponse,
-    UndrainNodeRequest,
+    Survival, UndrainNodeRequest,
 };
 use serde_json::json;
+use statedb::Open;
 
 use super::failovers::{self, HANDLES_MAX, failover_json, timeline};
 use super::findings::NeedsAttention;
-use super::handles::user_names;
+use super::handles::{self, user_names, why_lost};
 use super::output::{Output, Rows, number_of_handles, print, printable};
 use super::query::Query;
 use super::{membership, names, status};
@@ -73,7 +74,7 @@ struct Drain {
     /// Drains the node despite warnings.
     #[arg(long, conflicts_with = "dry_run")]
     force: bool,
-    /// Delays the drain until users have closed all handles that are not durable.
+    /// Delays the drain until users have closed all handles that it would lose.
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
     /// The name or the id of the node.
@@ -153,13 +154,14 @@ pub(super) async fn request_drain(
     node.answer(node.ops().drain_node(request).await)
 }
 
-/// Waits, without a timeout, until a node has no non-durable handles.
+/// Waits, without a timeout, until a node has no handles that a drain would lose.
 async fn all_handles_are_durable(node: &Connection, id: u64, output: Output) -> anyhow::Result<()> {
     let mut shown = 0;
     loop {
         let request = DrainNodeRequest { node_id: id, dry_run: true, ..Default::default() };
         // `left` is `None` if the node did not report its non-durable opens this time.
-        let left = request_drain(node, request).await?.non_durable_opens.map(|opens| opens.number);
+        let checked = request_drain(node, request).await?;
+        let left = checked.non_durable_opens.map(|opens| opens.number + checked.lost_opens);
         if left == Some(0) {
             return Ok(());
         }
@@ -192,7 +194,18 @@ fn plan(id: u64, checked: &DrainNodeResponse, target: &Target) -> String {
         let row = |open: &NonDurableOpen| [printable(&open.path), printable(names.of(&open.user))];
         text += &Rows::new(["NOT DURABLE", "USER"], 0).page(not_durable.some.iter().map(row));
     }
+    let row =
+        |(open, reason): (Open, Survival)| [printable(&handles::file(&open)), why_lost(reason).to_owned()];
+    if !checked.endangered.is_empty() {
+        text += &Rows::whole(["WOULD OR MIGHT BE LOST", "WHY"]).page(endangered(checked).map(row));
+    }
     text
+}
+
+/// The durable opens that a drain would or might lose.
+fn endangered(checked: &DrainNodeResponse) -> impl Iterator<Item = (Open, Survival)> {
+    let opens = checked.endangered.iter().cloned().zip(checked.reasons());
+    opens.filter_map(|(open, reason)| Some((Open::try_from(open).ok()?, reason)))
 }
 
 fn warning_lines(warnings: &[String]) -> String {
@@ -276,8 +289,14 @@ fn hooks_have_run(status: &StatusResponse, id: u64, drain: u64) -> bool {
 
 fn drain_json(id: u64, checked: &DrainNodeResponse, moved: Option<&Failover>) -> serde_json::Value {
     let file = |open: &NonDurableOpen| json!({ "path": open.path, "user_sid": open.user });
+    let handle = |(open, reason): (Open, Survival)| {
+        let id = open.description.durable_file_id.to_string();
+        json!({ "id": id, "file": handles::file(&open), "survival": verdict::name_of(reason.as_str_name()) })
+    };
     json!({
         "node_id": id,
+        "would_lose": checked.lost_opens,
+        "endangered": Vec::from_iter(endangered(checked).map(handle)),
         "drained": checked.drain.is_some(),
         "warnings": checked.warnings,
         "notes": checked.notes,
@@ -293,7 +312,8 @@ fn drain_json(id: u64, checked: &DrainNodeResponse, moved: Option<&Failover>) ->
 fn undrain(OneNode { query, node: id }: &OneNode) -> anyhow::Result<()> {
     let id = query.ask(async |node| {
         let id = names::id(id)?;
-        node.answer(node.ops().undrain_node(UndrainNodeRequest { node_id: id }).await).map(|_| id)
+        node.answer(node.ops().undrain_node(UndrainNodeRequest { node_id: id, after_stop: false }).await)
+            .map(|_| id)
     })?;
     let text =
         format!("{} may have clients again; those that have left it stay where they are", names::of(id));

@@ -7,9 +7,9 @@ use anyhow::ensure;
 use clap::Args;
 use daemon::setup::inspection::Inspection;
 use proto::pb::join::v1::Preview;
-use proto::pb::ops::v1::Cost;
 use smb_service::config::SambaConfig;
 use smb_service::installation::SHIM;
+use support::health_warning::{Effect, Topic};
 use verdict::facts::{Difference, compare};
 
 use super::findings::{Findings, Grade, text};
@@ -78,9 +78,10 @@ fn judge(own: &Inspection, preview: Option<&Preview>) -> Findings {
         }
         for Difference { finding, .. } in compare([(*node_id, &facts[..]), (THIS_MACHINE, &own.facts[..])]) {
             let found = finding.text.replace(&format!(" node {THIS_MACHINE}"), " this machine");
-            match finding.cost() {
-                Cost::Nothing | Cost::Attention => findings.warning("comparison", found, ""),
-                _ => problems.push(("comparison", found)),
+            match Effect::of(&finding) {
+                Effect::Refutes(_) => problems.push(("comparison", found)),
+                _ if Topic::LocalShare.is_of(&finding) => problems.push(("comparison", found)),
+                _ => findings.warning("comparison", found, ""),
             }
         }
     }
@@ -104,17 +105,18 @@ mod tests {
 
     #[test]
     fn only_what_would_certainly_cost_protection_is_a_problem() {
-        let facts = |cost: Cost, value: &str| {
+        let facts = |topic: Topic, value: &str| {
             let values = [("data".to_owned(), value.to_owned())].into();
-            vec![Facts { cost: cost.into(), values, ..Facts::default() }]
+            vec![Facts { id: topic.id().into(), values, ..Facts::default() }]
         };
-        let own = |value: &str| Inspection { facts: facts(Cost::Protection, value), ..Inspection::default() };
+        let own =
+            |value: &str| Inspection { facts: facts(Topic::ShareDiffers, value), ..Inspection::default() };
         let unstable = || Inspection { unstable_file_ids: vec!["data".to_owned()], ..own("7") };
         let standby = Inspection { unchecked: vec!["data".to_owned()], ..Inspection::default() };
         let invalid = Inspection { is_invalid: true, unchecked: standby.unchecked.clone(), ..own("7") };
-        let harmless = Inspection { facts: facts(Cost::Nothing, "8"), ..Inspection::default() };
-        let serving = Preview { facts: facts(Cost::Protection, "7"), ..Preview::default() };
-        let lenient = Preview { facts: facts(Cost::Nothing, "7"), ..Preview::default() };
+        let harmless = Inspection { facts: facts(Topic::Settings, "8"), ..Inspection::default() };
+        let serving = Preview { facts: facts(Topic::ShareDiffers, "7"), ..Preview::default() };
+        let lenient = Preview { facts: facts(Topic::Settings, "7"), ..Preview::default() };
         let unmounted = Preview { unchecked: vec!["data".to_owned()], ..Preview::default() };
         for (inspection, preview, expected) in [
             (own("7"), Some(&serving), None),

@@ -1,11 +1,14 @@
 //! Implements `holdfast status`, and the lists that `holdfast shares` and `holdfast nodes` print. They all
 //! show the cluster as the queried node sees it.
 
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
 use proto::pb::ops::v1::{
-    Condition, Cost, Finding, NodeStatus, Proof, ShareStatus, StatusRequest, StatusResponse, TakeoverStep,
+    Cell, Finding, Level, NodeStatus, ShareStatus, StatusRequest, StatusResponse, Wait,
 };
 use serde_json::{Value, json};
-use verdict::condition_name;
+use verdict::name_of;
 
 use super::findings::Severity;
 use super::names;
@@ -21,62 +24,50 @@ const SHARES_MAX: usize = 20;
 pub(super) struct Status {
     #[command(flatten)]
     query: Query,
-    /// Also shows the steps that each node needs in order to take over clients, and when each step last
-    /// succeeded.
+    /// Also shows what each node needs in order to serve and to take over, and which of that is proved.
     #[arg(long, short)]
     verbose: bool,
 }
 
-/// Prints whether handles are protected, how many nodes may fail, and any warnings.
+/// Prints whether the shares are served and would fail over, how many nodes may fail, and any warnings.
 pub(super) fn status(Status { query, verbose }: &Status) -> anyhow::Result<Severity> {
     let status = fetch(query)?;
     query.print([status_json(&status)], &status_text(&status, *verbose))?;
     Ok(severity(&status))
 }
 
-/// Decides whether an operator has to act. Deliberate choices, such as a drain or a relaxed share, need no
-/// action.
+/// Whether an operator has to act.
 pub(super) fn severity(status: &StatusResponse) -> Severity {
-    let is_planned = status.nodes.iter().any(|node| node.drain.is_some() && !node.is_unhealthy);
-    match status.condition() {
-        Condition::WouldFail | Condition::NotServing => Severity::Critical,
-        _ if status.warnings.is_empty() && (status.failure_tolerance > 0 || is_planned) => Severity::Ok,
-        _ => Severity::Warning,
+    match status.severity {
+        0 => Severity::Ok,
+        1 => Severity::Warning,
+        _ => Severity::Critical,
     }
 }
 
-pub(super) fn step_name(step: TakeoverStep) -> String {
-    step.as_str_name().trim_start_matches("TAKEOVER_STEP_").to_lowercase()
-}
-
-pub(super) fn last_success(step: &Proof) -> String {
-    step.worked_ms_ago.map_or(String::new(), |ms| format!("worked {} ago", length(ms)))
-}
-
-fn steps_table(status: &StatusResponse) -> String {
-    let header =
-        ["NODE", "REACH", "LOGON", "SHARE", "DURABLE", "RECLAIM", "COMMIT", "FENCE", "MONITOR", "TOOK OVER"];
-    let cell = |node: &NodeStatus, column| match node.steps.iter().find(|proof| proof.step as usize == column)
-    {
-        _ if column == 0 => names::of(node.node_id),
-        _ if column == header.len() - 1 => {
-            took_over(node).map_or("-".to_owned(), |time| time[..10].to_owned())
-        }
-        // Show how long ago the step last succeeded. Omit the time if the latest attempt succeeded but the
-        // result is not OK, which can happen if the nodes' results differ. A recent success would then be
-        // misleading.
-        Some(proof @ Proof { result, worked_ms_ago: Some(ms), tried_ms_ago, .. })
-            if verdict::StepResult::of(proof) == verdict::StepResult::Ok || ms != tried_ms_ago =>
+/// One line for each obligation, with a column for each node.
+fn obligations_table(status: &StatusResponse) -> String {
+    let mut table = vec![vec!["OBLIGATION".to_owned()]];
+    table[0].extend(status.nodes.iter().map(|node| names::of(node.node_id)));
+    let all = status.nodes.iter().flat_map(|node| &node.obligations).map(Cell::obligation);
+    for obligation in BTreeSet::from_iter(all) {
+        let cell = |node: &NodeStatus| match node.obligations.iter().find(|it| it.obligation() == obligation)
         {
-            format!("{} ({})", printable(result), length(*ms))
-        }
-        step => step.map_or("-".to_owned(), |step| printable(&step.result)),
+            Some(Cell { proved_ms_ago: Some(ms), .. }) => format!("proved ({})", length(*ms)),
+            cell => cell.map_or("-".to_owned(), |cell| name_of(cell.standing().as_str_name())),
+        };
+        table.push(
+            [name_of(obligation.as_str_name())].into_iter().chain(status.nodes.iter().map(cell)).collect(),
+        );
+    }
+    let date = |node| took_over(node).map_or("-".to_owned(), |time| time[..10].to_owned());
+    table.push(["took over".to_owned()].into_iter().chain(status.nodes.iter().map(date)).collect());
+    let width = |column: usize| table.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let line = |row: &Vec<String>| {
+        let cells = row.iter().enumerate().map(|(column, cell)| format!("{cell:0$}  ", width(column)));
+        format!("{}\n", cells.collect::<String>().trim_end())
     };
-    let rows = status.nodes.iter().map(|node| std::array::from_fn(|column| cell(node, column)));
-    format!(
-        "\nThe steps of a takeover, with the age of the last success:\n{}",
-        Rows::new(header, 0).page(rows)
-    )
+    format!("\n{}", table.iter().map(line).collect::<String>())
 }
 
 fn took_over(node: &NodeStatus) -> Option<String> {
@@ -84,7 +75,7 @@ fn took_over(node: &NodeStatus) -> Option<String> {
 }
 
 fn level(found: &Finding) -> &'static str {
-    if found.cost() == Cost::Nothing { "note" } else { "warning" }
+    if found.level() == Level::Note { "note" } else { "warning" }
 }
 
 /// Lists the nodes.
@@ -99,7 +90,7 @@ pub(super) fn cluster_id(status: &StatusResponse) -> String {
     format!("{:016x}", status.cluster_id)
 }
 
-/// Lists the shares that have a serving node.
+/// Lists the shares, each with the verdict on it.
 pub(super) fn shares(query: &Query) -> anyhow::Result<()> {
     let status = fetch(query)?;
     query.print(status.shares.iter().map(share_json), &shares_table(&status.shares))
@@ -116,9 +107,20 @@ pub(super) fn fetch(query: &Query) -> anyhow::Result<StatusResponse> {
 }
 
 pub(super) fn status_json(status: &StatusResponse) -> Value {
-    let finding = |finding: &Finding| json!({ "id": finding.id, "level": level(finding), "node_ids": finding.node_ids, "text": finding.text });
+    let finding = |finding: &Finding| json!({ "id": finding.id, "level": level(finding), "node_ids": finding.node_ids, "shares": finding.shares, "text": finding.text });
+    let wait = |wait: &Wait| {
+        json!({
+            "node_id": wait.node_id,
+            "awaited": name_of(wait.awaited().as_str_name()),
+            "lasted_ms": wait.lasted_ms,
+            "holds_all": wait.holds_all,
+        })
+    };
+    let files = status.open_files.unwrap_or_default();
     json!({
-        "condition": condition_name(status.condition()),
+        "condition": name_of(status.condition().as_str_name()),
+        "open_files": { "total": files.total, "would_survive": files.would_survive, "unverified": files.unverified },
+        "waits": Vec::from_iter(status.waits.iter().map(wait)),
         "severity": severity(status) as u8,
         "findings": Vec::from_iter(status.findings.iter().map(finding)),
         "protected": status.is_protected,
@@ -153,7 +155,13 @@ pub(super) fn status_json(status: &StatusResponse) -> Value {
 
 fn node_json(status: &StatusResponse, node: &NodeStatus) -> Value {
     let report = node.report.as_ref();
-    let step = |proof: &Proof| json!({ "step": step_name(proof.step()), "result": proof.result, "worked_ago_ms": proof.worked_ms_ago });
+    let cell = |cell: &Cell| {
+        json!({
+            "obligation": name_of(cell.obligation().as_str_name()),
+            "standing": name_of(cell.standing().as_str_name()),
+            "proved_ago_ms": cell.proved_ms_ago,
+        })
+    };
     json!({
         "node_id": node.node_id,
         "name": Some(&node.name).filter(|name| !name.is_empty()),
@@ -172,9 +180,10 @@ fn node_json(status: &StatusResponse, node: &NodeStatus) -> Value {
         "remedy": proto::convert::remediation_step(node.remedy()).map(|step| step.to_string()),
         "remedy_reason": Some(&node.remedy_reason).filter(|text| !text.is_empty()),
         "held_back": Some(&node.held_back).filter(|text| !text.is_empty()),
-        "steps": Vec::from_iter(node.steps.iter().map(step)),
+        "obligations": Vec::from_iter(node.obligations.iter().map(cell)),
         "took_over_at": took_over(node),
         "drained": node.drain.is_some(),
+        "stopped": node.is_stopped,
         "incarnation": node.incarnation,
         "down_since_ms": node.down_since_ms,
         "opens": node.opens,
@@ -192,7 +201,11 @@ fn share_json(share: &ShareStatus) -> Value {
         "share": share.share,
         "node_id": share.owner.map(|owner| owner.node_id),
         "incarnation": share.owner.map(|owner| owner.incarnation),
+        "node_ids": share.node_ids,
+        "service": name_of(share.service().as_str_name()),
+        "outlook": name_of(share.outlook().as_str_name()),
         "opens": share.opens,
+        "would_survive": share.would_survive,
     })
 }
 
@@ -252,7 +265,7 @@ fn headline(status: &StatusResponse) -> String {
 
 fn status_text(status: &StatusResponse, is_verbose: bool) -> String {
     let mut text = format!("{}\n{}", headline(status), nodes_table(status));
-    text.extend(is_verbose.then(|| steps_table(status)));
+    text.extend(is_verbose.then(|| obligations_table(status)));
     let last = status.nodes.iter().filter_map(took_over).max();
     text.extend(
         last.map(|time| format!("\nThe last drill or failover without a loss was on {}.\n", &time[..10])),
@@ -267,8 +280,10 @@ fn status_text(status: &StatusResponse, is_verbose: bool) -> String {
         text += &format!("\nSamba's databases are shared by {}.\n", members.join(", "));
     }
     if !status.shares.is_empty() {
-        let shown = &status.shares[..status.shares.len().min(SHARES_MAX)];
-        text += &format!("\n{}", shares_table(shown));
+        let mut shown = status.shares.clone();
+        shown.sort_by_key(|share| Reverse((share.service(), share.outlook(), share.opens > 0)));
+        shown.truncate(SHARES_MAX);
+        text += &format!("\n{}", shares_table(&shown));
         if let Some(more @ 1..) = status.shares.len().checked_sub(SHARES_MAX) {
             text += &format!("and {more} more: holdfast shares\n");
         }
@@ -298,7 +313,11 @@ fn nodes_table(status: &StatusResponse) -> String {
     let row = |node: &NodeStatus| {
         let report = node.report.as_ref();
         let free = report.filter(|report| report.disk_bytes != 0);
-        let mark = if node.is_unhealthy { ", unhealthy" } else { node.drain.map_or("", |_| ", drained") };
+        let mark = match node.drain {
+            _ if node.is_unhealthy => ", unhealthy",
+            _ if node.is_stopped => ", stopped",
+            drain => drain.map_or("", |_| ", drained"),
+        };
         [
             format!("{} {}", node.node_id, printable(&node.name)),
             node.address.clone(),
@@ -323,8 +342,16 @@ fn addresses_table(nodes: &[NodeStatus]) -> String {
 
 fn shares_table(shares: &[ShareStatus]) -> String {
     let row = |share: &ShareStatus| {
-        let node = share.owner.map_or("-".to_owned(), |owner| names::of(owner.node_id));
-        [printable(&share.share), node, share.opens.to_string()]
+        let nodes = Vec::from_iter(share.node_ids.iter().copied().map(names::of)).join(", ");
+        [
+            printable(&share.share),
+            if nodes.is_empty() { "-".to_owned() } else { nodes },
+            name_of(share.service().as_str_name()),
+            name_of(share.outlook().as_str_name()),
+            share.opens.to_string(),
+            share.would_survive.to_string(),
+        ]
     };
-    Rows::new(["SHARE", "SERVED BY", "HANDLES"], 0).page(shares.iter().map(row))
+    let header = ["SHARE", "SERVED BY", "NOW", "FAILOVER", "HANDLES", "WOULD SURVIVE"];
+    Rows::new(header, 0).page(shares.iter().map(row))
 }

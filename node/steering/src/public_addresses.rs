@@ -111,6 +111,8 @@ pub struct OwnAddresses {
     warning: HealthWarning,
     machine: Mutex<Machine>,
     is_last_resort: watch::Sender<bool>,
+    /// See [`Self::settled`].
+    settled: watch::Sender<Vec<IpAddr>>,
 }
 
 /// The local state of the public addresses.
@@ -171,9 +173,9 @@ impl OwnAddresses {
         replica: Replica,
         lease: Arc<ServiceLease>,
     ) -> Self {
-        let (warning, machine) = Default::default();
+        let (warning, machine, settled) = Default::default();
         let is_last_resort = watch::Sender::new(has_samba);
-        Self { list, has_samba, replica, lease, warning, machine, is_last_resort }
+        Self { list, has_samba, replica, lease, warning, machine, is_last_resort, settled }
     }
 
     /// Marks this node as a last resort, or clears that mark. A last-resort node acquires a free address only
@@ -314,9 +316,13 @@ impl OwnAddresses {
         // A drained node may renew the addresses that it holds, but must not add any. Otherwise a sidecar
         // that restarts during a drain would bring back addresses that were already withdrawn.
         wanted.retain(|address| !is_drained || held.contains_key(address));
+        let announced_for = self.announced_for();
+        let is_settled = |address: &IpAddr| {
+            held.get(address).and_then(|held| held.added_at).is_some_and(|at| at.elapsed() >= announced_for)
+        };
+        self.settled.send_replace(wanted.iter().copied().filter(is_settled).collect());
         Self::remove_unwanted(held, &wanted).await;
         let lifetime = self.lifetime();
-        let announced_for = self.announced_for();
         for entry in list.iter().filter(|entry| wanted.contains(&entry.address)) {
             let address = entry.address;
             let held = held.entry(address).or_default();
@@ -399,7 +405,7 @@ impl OwnAddresses {
                 .retain(|(_, to)| self.replica.read(|state| state.is_up(*to) && !state.is_drained(to.node)));
             offered.retain(|(address, _)| owners.contains_key(address));
             let own = self.serving();
-            let settled = self.settled().await;
+            let settled = self.settled();
             if !self.replica.read(are_all_active) {
                 continue;
             }
@@ -439,18 +445,15 @@ impl OwnAddresses {
 
     /// Returns the addresses that this node added at least `announced_for` ago. By now, each of them should
     /// have expired on its previous owner's machine.
-    async fn settled(&self) -> Vec<IpAddr> {
-        let is_settled =
-            |held: &Held| held.added_at.is_some_and(|added_at| added_at.elapsed() >= self.announced_for());
-        let machine = self.machine.lock().await;
-        machine.held.iter().filter(|(_, held)| is_settled(held)).map(|(address, _)| *address).collect()
+    pub fn settled(&self) -> Vec<IpAddr> {
+        self.settled.borrow().clone()
     }
 
     /// Periodically probes for duplicates of this node's IPv4 addresses.
     async fn look_for_duplicates(&self) -> Infallible {
         loop {
             sleep(PROBE_INTERVAL).await;
-            for address in self.settled().await {
+            for address in self.settled() {
                 let IpAddr::V4(ip) = address else { continue };
                 let interface =
                     self.machine.lock().await.held.get(&address).and_then(|held| held.interface.clone());
@@ -680,7 +683,9 @@ fn candidates(state: &State) -> Vec<Owner> {
     up.map(|(id, node)| Owner { node: id, incarnation: node.incarnation }).collect()
 }
 
-fn has_ctdbd(state: &State, node: statedb::NodeId) -> bool {
+/// Whether a node's Samba is clustered, but not through `clusterd`.
+#[must_use]
+pub fn has_ctdbd(state: &State, node: statedb::NodeId) -> bool {
     state.node(node).is_some_and(|node| node.arbiter == Arbiter::SmbCluster)
         && state.databases().cluster().members.iter().all(|member| member.node != node)
 }

@@ -14,10 +14,10 @@ use anyhow::{Context, Result, bail, ensure};
 use async_trait::async_trait;
 use cluster::replica::Replica;
 use futures::future::join_all;
-use proto::pb::ops::v1::{Cost, Finding};
+use proto::pb::ops::v1::Finding;
 use statedb::{NodeId, StorageClient, StorageState};
 use support::config::is_host;
-use support::health_warning::finding;
+use support::health_warning::Topic;
 use support::program::{last_lines, run, stdout_of};
 use tokio::process::Command;
 use tokio::time::sleep;
@@ -132,7 +132,7 @@ impl Driver for Agents {
                 ));
             }
         }
-        Ok(warnings.into_iter().map(|text| finding(Cost::Attention, text)).collect())
+        Ok(warnings.into_iter().map(|text| Topic::WeakFence.finding(text)).collect())
     }
 
     fn check_host_name(&self, own: Option<&StorageClient>, other_hosts: &OtherHosts) -> Vec<String> {

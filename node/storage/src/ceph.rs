@@ -16,14 +16,14 @@ use cluster::fence_records::FenceRecord;
 use cluster::net::audit;
 use cluster::replica::Replica;
 use parking_lot::Mutex;
-use proto::pb::ops::v1::{Cost, Finding};
+use proto::pb::ops::v1::Finding;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use shim_protocol::proc_stat::ProcStat;
 use statedb::{
     Command, FenceTarget, NodeId, SESSIONS_MAX, StorageClient, StorageSession, StorageState, TargetChange,
 };
-use support::health_warning::finding;
+use support::health_warning::Topic;
 use support::processes::{self, is_ending_or_killed};
 use support::program::stdout_of;
 use support::{os, tasks};
@@ -115,7 +115,7 @@ impl Driver for Ceph {
                 )
             }));
         }
-        Ok(texts.into_iter().map(|text| finding(Cost::Protection, text)).collect())
+        Ok(texts.into_iter().map(|text| Topic::Fence.finding(text)).collect())
     }
 
     fn why_unidentified(&self, shares: &[Recognised], ids: &StorageIds) -> Option<String> {

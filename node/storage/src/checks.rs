@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use proto::pb::ops::v1::{Cost, Finding};
+use proto::pb::ops::v1::Finding;
 use statedb::{Arbiter, NodeId, ShareName, State, Step, StorageState};
-use support::health_warning::{Kind, Topic, finding};
+use support::health_warning::{Effect, Kind, Topic};
 use support::mounts::{Mount, Mounts};
 use support::os;
 use support::survey::Found;
@@ -19,7 +19,7 @@ use self::schedule::{Circumstances, Lookup, Schedule};
 use crate::config::{Recognised, RootsInUse, SharesOnStorage, StorageConfig, StorageKind, decisive, section};
 use crate::driver::OtherHosts;
 use crate::fuse::{FuseClient, fuse_clients};
-use crate::mounts::{mount_at, seal};
+use crate::mounts::{Fault, mount_at, seal};
 use crate::objections::machine_of;
 use crate::watchdog::Watchdog;
 use crate::{Storage, bystanders, unfenceable};
@@ -28,7 +28,7 @@ const KIND: Kind = Kind {
     topic: Topic::Fence,
     what: "the kind of storage",
     advice: "set the same kind in [storage] on all file servers, and restart the sidecars",
-    cost: Cost::Protection,
+    is_of_shares: false,
     is_complete: true,
 };
 
@@ -47,16 +47,12 @@ impl Storage {
         let here = self.context.replica.id();
         let members = replica.members();
         let is_leader = replica.is_leader();
-        let is_unchecked = self.config.is_some() && !self.context.survey.has(Topic::Fence);
-        let mut findings = Vec::from_iter(
-            is_unchecked
-                .then(|| Topic::Unverified.finding(Cost::Protection, "its storage is not checked yet")),
-        );
+        let mut findings = Vec::new();
         if self.fencer.objections.is_some()
             && self.fencer.client(here).is_some_and(|own| own.state == StorageState::Attached)
             && let Err(why) = machine_of(replica, here)
         {
-            findings.push(finding(Cost::Protection, format!("no node could fence it, because {why}")));
+            findings.push(Topic::Fence.finding(format!("no node could fence it, because {why}")));
         }
         let unrecorded = self.driver().and_then(|driver| driver.why_unrecorded());
         let unrecorded = unrecorded.map(|why| self.why_unidentified().unwrap_or_else(|| why.to_owned()));
@@ -67,25 +63,36 @@ impl Storage {
             if self.driver().is_none() || is_in_maintenance {
                 return;
             }
-            findings
-                .extend(self.mounts.fault().map(|fault| Topic::Mount.finding(Cost::Protection, fault.text)));
+            let about_mount = |fault: Fault| Topic::Mount.in_shares(self.shares_on(&fault.point), fault.text);
+            findings.extend(self.mounts.fault().map(about_mount));
             if let Some(why) = &unrecorded {
-                findings.push(finding(Cost::Protection, format!("no node could fence it, because {why}")));
+                findings.push(Topic::Fence.finding(format!("no node could fence it, because {why}")));
             }
             if !state.remediation_limit().allows(Step::Fence) {
                 let text = "a failover would wait for `holdfast nodes confirm-fence`, because no fence starts by itself: after the maintenance, run `holdfast settings set remediation=fence`";
-                findings.push(Topic::Remediation.finding(Cost::Protection, text));
+                findings.push(Topic::Fence.finding(text));
             }
             findings.extend(match state.storage(here).map_or(StorageState::Released, |own| own.state) {
                 StorageState::Attached => None,
                 StorageState::Released if !state.is_service_up(here) || state.is_drained(here) => None,
                 _ => Some(
                     Topic::StorageClient
-                        .finding(Cost::Service, "it admits no client until it has its storage back"),
+                        .finding("it admits no client until it has its storage back"),
                 ),
             });
         });
         findings
+    }
+
+    /// The shares that are known to have files in the mount at `point`. The set is empty if one of them has
+    /// variables in its path, because its clients know it by other names.
+    fn shares_on(&self, point: &str) -> BTreeSet<ShareName> {
+        let known = self.shares.lock();
+        let is_there =
+            |found: &&Recognised| found.mount.as_ref().is_some_and(|it| it.point.as_str() == point);
+        let sections = Vec::from_iter(known.iter().flatten().filter(is_there).map(|found| &found.share));
+        let are_fixed = sections.iter().all(|section| section.has_fixed_path());
+        sections.iter().filter(|_| are_fixed).map(|section| section.name.clone()).collect()
     }
 
     pub(crate) async fn check_repeatedly(&self) {
@@ -128,10 +135,10 @@ impl Storage {
     ) -> Duration {
         let of_node = match found {
             Ok(found) => self.check_volumes(now, found, of_driver).await,
-            Err(why) => vec![finding(Cost::Protection, why.clone())],
+            Err(why) => vec![Topic::Fence.finding(why.clone())],
         };
         let findings = [of_driver.clone(), of_node].concat();
-        let works = self.driver().is_some() && findings.iter().all(|found| found.cost() == Cost::Nothing);
+        let works = self.driver().is_some() && findings.iter().all(|found| Effect::of(found) == Effect::Note);
         let kind = self.config.as_ref().map_or("none".to_owned(), |config| config.kind.to_string());
         let facts = vec![KIND.facts([("", kind)])];
         self.context.survey.set(Topic::Fence, Found { findings, facts, ..Found::default() });
@@ -152,7 +159,7 @@ impl Storage {
         let incoherent = recognised.iter().filter(|_| own == Some(Arbiter::SmbCluster));
         let incoherent = BTreeSet::from_iter(incoherent.filter_map(Recognised::incoherent_caches));
         if !incoherent.is_empty() {
-            return incoherent.into_iter().map(|text| finding(Cost::Protection, text)).collect();
+            return incoherent.into_iter().map(|text| Topic::Fence.finding(text)).collect();
         }
         let mut others = self.check(recognised, &now.other_hosts, of_driver).await;
         others.extend(self.about_automounts(automounted).await);
@@ -174,14 +181,14 @@ impl Storage {
                 "share {share} is automounted, and Holdfast cannot replace such a mount after a fence: share a mount from /etc/fstab instead, and list it in [storage] mounts"
             )
         };
-        automounted.iter().map(|share| finding(Cost::Protection, describe(share))).collect()
+        automounted.iter().map(|share| Topic::Fence.in_shares([share], describe(share))).collect()
     }
 
     fn about_volumes(&self, volumes: &[Mount]) -> Vec<Finding> {
         let declared = self.config.as_ref().map(|config| config.kind);
         let may_mount = unfenceable::may_mount();
         let texts = volumes.iter().filter_map(|mount| unfenceable::why(mount, declared, may_mount));
-        texts.map(|text| finding(Cost::Protection, text)).collect()
+        texts.map(|text| Topic::Fence.finding(text)).collect()
     }
 
     fn circumstances(&self) -> Circumstances {
@@ -225,7 +232,7 @@ impl Storage {
             }
             texts.extend(self.about_bystanders().await);
             texts.extend(self.about_dependent_mounts().await);
-            let findings = texts.into_iter().map(|text| finding(Cost::Attention, text)).collect();
+            let findings = texts.into_iter().map(|text| Topic::MountUsers.finding(text)).collect();
             self.context.survey.set(Topic::MountUsers, Found { findings, ..Found::default() });
             sleep(BYSTANDERS_INTERVAL).await;
         }
@@ -308,35 +315,26 @@ impl Storage {
                     .push(format!("it cannot fence other nodes: {error:#}; see docs/operating/storage.md")),
             }
         }
-        texts.into_iter().map(|text| finding(Cost::Protection, text)).chain(findings).collect()
+        texts.into_iter().map(|text| Topic::Fence.finding(text)).chain(findings).collect()
     }
 }
 
 fn about_fence_of(state: &State, node: NodeId) -> Option<Finding> {
-    let what = match state.storage(node)?.state {
-        StorageState::Fencing => format!("the clients of node {node} wait for its storage fence"),
-        StorageState::Unfenced => {
-            format!("the storage fence of node {node} has failed, so its old writes can overwrite newer data")
-        }
-        _ => return None,
-    };
-    let text = format!(
-        "{what}: see `holdfast events`, or switch it off and run `holdfast nodes confirm-fence {node}`"
-    );
-    Some(finding(Cost::Protection, text))
+    (state.storage(node)?.state == StorageState::Unfenced).then(|| {
+        Topic::Fence.finding(format!(
+            "the storage fence of node {node} has failed, so its old writes can overwrite newer data: see `holdfast events`, or switch it off and run `holdfast nodes confirm-fence {node}`"
+        ))
+    })
 }
 
 fn undeclared(shares: &[Recognised]) -> Option<Finding> {
     let Recognised { share, kind, .. } = decisive(shares)?;
-    let (cost, harm) = kind.harm_if_undeclared();
+    let (topic, harm) = kind.harm_if_undeclared();
     let lines = section(*kind, shares).join("`, `");
     let name = &share.name;
-    Some(finding(
-        cost,
-        format!(
-            "the storage of share {name} {harm}: add the lines `{lines}` to holdfast.toml, and restart holdfast"
-        ),
-    ))
+    Some(topic.finding(format!(
+        "the storage of share {name} {harm}: add the lines `{lines}` to holdfast.toml, and restart holdfast"
+    )))
 }
 
 fn about_share(config: &StorageConfig, found: &Recognised) -> Option<String> {
@@ -358,7 +356,7 @@ fn about_way_back(config: &StorageConfig, found: &Recognised, own: &Mounts) -> O
         let text = format!(
             "only smbd sees the mount at {point}, so the start of smbd has to replace it after a fence"
         );
-        return Some(finding(Cost::Nothing, text));
+        return Some(Topic::Advice.finding(text));
     }
     let text = if mount.root.as_str() != "/" {
         format!("the bind mount {point} would stay dead after a fence: share its source instead")
@@ -370,7 +368,7 @@ fn about_way_back(config: &StorageConfig, found: &Recognised, own: &Mounts) -> O
     } else {
         return None;
     };
-    Some(finding(Cost::Protection, text))
+    Some(Topic::Fence.finding(text))
 }
 
 /// Reports a FUSE mount that lacks the options which disable kernel caching. The options do not appear in the

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use derive_more::Display;
-use proto::pb::ops::v1::Cost;
 use samba::config::ShareSection;
 use serde::{Deserialize, Serialize};
 use shim_protocol::paths::{component_matches, fixed_part};
 use statedb::{Directory, ShareName};
+use support::health_warning::Topic;
 use support::mounts::{Mount, Mounts};
 
 /// The upper limit for `fence_timeout_ms` and `fence_after_ms`. Few clients would wait longer.
@@ -142,11 +142,11 @@ impl StorageKind {
 
     /// The consequence of using this storage without a `[storage]` section. The text completes the sentence
     /// "the storage of share NAME ...".
-    pub(crate) fn harm_if_undeclared(self) -> (Cost, &'static str) {
+    pub(crate) fn harm_if_undeclared(self) -> (Topic, &'static str) {
         match self {
-            Self::SelfFencing => (Cost::Nothing, "is not declared"),
-            Self::Drbd => (Cost::Attention, "is not checked"),
-            _ => (Cost::Protection, "has no fence, so a dead node's late write can overwrite newer data"),
+            Self::SelfFencing => (Topic::Advice, "is not declared"),
+            Self::Drbd => (Topic::WeakFence, "is not checked"),
+            _ => (Topic::Fence, "has no fence, so a dead node's late write can overwrite newer data"),
         }
     }
 

@@ -14,9 +14,9 @@ use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
 use cluster::replica::Replica;
 use parking_lot::Mutex;
-use proto::pb::ops::v1::{Cost, Finding};
+use proto::pb::ops::v1::Finding;
 use statedb::NodeId;
-use support::health_warning::finding;
+use support::health_warning::Topic;
 use support::program::stdout_of;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -137,7 +137,7 @@ impl Driver for Gluster {
             answers.push((volume, info(servers, volume).await));
         }
         let mut findings = self.judge(answers).await;
-        findings.push(finding(Cost::Nothing, NEEDS_AGENT));
+        findings.push(Topic::Advice.finding(NEEDS_AGENT));
         Ok(findings)
     }
 
@@ -209,12 +209,12 @@ impl Gluster {
             match answer {
                 Ok(info) => self.remember(volume, info).await,
                 Err(error) => {
-                    findings.push(finding(Cost::Attention, format!("cannot check volume {volume}: {error}")));
+                    findings.push(Topic::WeakFence.finding(format!("cannot check volume {volume}: {error}")));
                 }
             }
             let Some(info) = self.volumes.lock().get(volume).cloned() else {
                 let text = format!("the options and timeouts of volume {volume} are unknown: start glusterd");
-                findings.push(finding(Cost::Protection, text));
+                findings.push(Topic::Fence.finding(text));
                 are_all_known = false;
                 continue;
             };
@@ -235,9 +235,8 @@ impl Gluster {
             let text = format!(
                 "its fence still takes {before} s, because connections to GlusterFS keep their old timeouts: restart the volume, and then holdfast"
             );
-            let cost =
-                if before > self.client_wait_max.as_secs() { Cost::Protection } else { Cost::Attention };
-            findings.push(finding(cost, text));
+            let is_too_long = before > self.client_wait_max.as_secs();
+            findings.push(if is_too_long { Topic::Fence } else { Topic::WeakFence }.finding(text));
         }
         findings
     }
@@ -319,10 +318,8 @@ impl<'a> Options<'a> {
 
     fn findings(&self, volume: &str, client_wait_max: Duration) -> Vec<Finding> {
         let correct = |harm: &str, options: &str| {
-            finding(
-                Cost::Protection,
-                format!("volume {volume} {harm}: run `gluster volume set {volume} {options}`"),
-            )
+            Topic::Fence
+                .finding(format!("volume {volume} {harm}: run `gluster volume set {volume} {options}`"))
         };
         let is_on = |value: &&str| ["on", "yes", "true", "enable", "1"].contains(&&*value.to_lowercase());
         let mut findings = Vec::new();
@@ -356,7 +353,7 @@ mod tests {
         let answers: Vec<_> =
             answers.iter().map(|&(volume, info)| (volume, info.map(str::to_owned).context("down"))).collect();
         let findings = gluster.judge(answers).await.into_iter();
-        findings.filter(|found| found.cost() == Cost::Protection).map(|found| found.text).collect()
+        findings.filter(|found| Topic::Fence.is_of(found)).map(|found| found.text).collect()
     }
 
     #[tokio::test]

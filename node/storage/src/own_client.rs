@@ -14,10 +14,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures::StreamExt;
-use proto::pb::ops::v1::Cost;
 use statedb::{State, Step, StorageChange, StorageClient, StorageState};
 use support::checks::{CheckResult, Demand, Probe};
-use support::health_warning::{Topic, finding};
+use support::health_warning::Topic;
 use support::os;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
@@ -44,13 +43,15 @@ impl Storage {
     /// unmounting a mount, because the sidecar may have been following a forged order.
     fn has_lost_storage(&self) -> bool {
         let Some(undisturbed_since) = *self.mounts.undisturbed_since.lock() else { return false };
-        self.context.checks.report(Instant::now(), |_| Demand::InUse).iter().any(|check| {
-            let is_lost = match check.probe {
-                Probe::Mount(_) => check.is_fault(),
-                _ => check.result == CheckResult::Hangs,
-            };
-            is_lost && check.tried_ago < undisturbed_since.elapsed()
-        })
+        self.context.checks.report(Instant::now(), |_| Demand { is_in_use: true, is_felt: true }).iter().any(
+            |check| {
+                let is_lost = match check.probe {
+                    Probe::Mount(_) => check.is_fault(),
+                    _ => check.result == CheckResult::Hangs,
+                };
+                is_lost && check.tried_ago < undisturbed_since.elapsed()
+            },
+        )
     }
 
     /// Whether the machine or container has restarted since the storage was last attached. If so, it has no
@@ -116,7 +117,7 @@ impl Storage {
                 .as_ref()
                 .err()
                 .map(|error| format!("it cannot release or mount its storage: {error:#}"));
-            survey.set(Topic::StorageClient, failure.map(|text| finding(Cost::Service, text)).into());
+            survey.set(Topic::StorageClient, failure.map(|text| Topic::StorageClient.finding(text)).into());
             match result {
                 Ok(Some(change)) => {
                     info!(%change, "reporting the state of this node's storage");

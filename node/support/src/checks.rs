@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use derive_more::Display;
 use parking_lot::Mutex;
 use proto::pb::ops::v1 as pb;
-pub use proto::pb::ops::v1::{CheckResult, Demand};
+pub use proto::pb::ops::v1::CheckResult;
 use statedb::{Millis, ShareName};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -26,6 +26,17 @@ pub const HURRIED_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest gap between two runs of a probe that still counts as continuous observation. A fault could go
 /// unnoticed during a longer gap.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
+
+/// How long a request that has failed, waited or was served counts as recent.
+pub const RECENT_FOR: Duration = Duration::from_secs(30);
+
+/// Whether a node's clients depend on what a probe tests. [`pb::Check`] documents the fields.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[expect(missing_docs, reason = "the message has them")]
+pub struct Demand {
+    pub is_in_use: bool,
+    pub is_felt: bool,
+}
 
 /// A health test that every file server runs in the same way, so that the results can be compared. Each
 /// variant describes what a success means.
@@ -118,7 +129,7 @@ impl Check {
             resumed_ago: Duration::from_millis(check.resumed_ms_ago) + age,
             has_worked: check.has_worked,
             has_recovered: check.has_recovered,
-            demand: check.demand(),
+            demand: Demand { is_in_use: check.is_in_use, is_felt: check.is_felt },
             identity: check.identity,
         })
     }
@@ -135,7 +146,8 @@ impl From<Check> for pb::Check {
             resumed_ms_ago: Millis::from(check.resumed_ago).0,
             has_worked: check.has_worked,
             has_recovered: check.has_recovered,
-            demand: check.demand.into(),
+            is_in_use: check.demand.is_in_use,
+            is_felt: check.demand.is_felt,
             identity: check.identity,
         }
     }
@@ -169,6 +181,7 @@ pub struct Suspects {
 #[derive(Debug, Default)]
 pub struct Checks {
     results: Mutex<BTreeMap<Probe, Noted>>,
+    requested_at: Mutex<BTreeMap<Probe, Instant>>,
     /// The suspect probes, computed from the reports of all nodes.
     pub suspects: watch::Sender<Suspects>,
 }
@@ -222,6 +235,16 @@ impl Checks {
         }
     }
 
+    /// Records a client's request that has needed what `probe` tests.
+    pub fn note_request(&self, probe: Probe) {
+        self.requested_at.lock().insert(probe, Instant::now());
+    }
+
+    /// Whether [`Self::note_request`] was called for `probe` within [`RECENT_FOR`].
+    pub fn has_recent_request(&self, probe: &Probe) -> bool {
+        self.requested_at.lock().get(probe).is_some_and(|at| at.elapsed() < RECENT_FOR)
+    }
+
     /// Discards the results of probes that cannot run now, but remembers whether they have ever succeeded.
     pub fn suspend(&self, is_suspended: impl Fn(&Probe) -> bool) {
         for (_, noted) in self.results.lock().iter_mut().filter(|(probe, _)| is_suspended(probe)) {
@@ -252,8 +275,8 @@ impl Checks {
         let shares = || results.iter().filter(|(probe, _)| matches!(probe, Probe::Share(_)));
         let mut failing = Vec::from_iter(shares().filter(|(_, noted)| is_fault(noted.result)));
         failing.sort_by_cached_key(|(probe, noted)| (noted.worked_as.is_some(), demand(probe)));
-        let serving = shares()
-            .find(|(probe, noted)| noted.result == CheckResult::Works && demand(probe) == Demand::InUse);
+        let serving =
+            shares().find(|(probe, noted)| noted.result == CheckResult::Works && demand(probe).is_in_use);
         let chosen = failing.into_iter().rev().take(FAILING_SHARES_MAX).chain(serving);
         let chosen = BTreeSet::from_iter(chosen.map(|(probe, _)| probe).chain(&suspects.all));
         results
@@ -286,7 +309,7 @@ mod tests {
         for number in 0..2000 {
             checks.note(share(number), Instant::now(), CheckResult::Fails, &"é".repeat(REASON_LEN_MAX));
         }
-        let demand = |probe: &Probe| if *probe == share(1234) { Demand::InUse } else { Demand::Unspecified };
+        let demand = |probe: &Probe| Demand { is_in_use: *probe == share(1234), is_felt: false };
         let report = checks.report(Instant::now(), demand);
         assert_eq!(report.len(), FAILING_SHARES_MAX);
         let used = report.into_iter().find(|check| check.probe == share(1234)).expect("it is reported");

@@ -3,22 +3,28 @@
 use std::fmt::Display;
 
 use parking_lot::Mutex;
-use proto::pb::ops::v1::{Cost, Facts, Finding, TakeoverStep};
+use proto::pb::ops::v1::{Facts, Finding, Obligation};
 use tracing::warn;
 
-/// Builds a finding whose [`Topic`] is assigned later. `text` should be one sentence that states the problem
-/// and how to fix it.
-pub fn finding(cost: Cost, text: impl Into<String>) -> Finding {
-    // Join the lines, because the text may include a program's output.
-    let text = Vec::from_iter(text.into().lines().map(str::trim)).join(" ");
-    Finding { cost: cost.into(), text, ..Finding::default() }
+/// What the findings of a [`Topic`] mean for the verdict. A check only says what it has found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effect {
+    /// These obligations do not hold on the finding's nodes, in the finding's shares.
+    Refutes(&'static [Obligation]),
+    /// These obligations have not been tried in full.
+    Untried(&'static [Obligation]),
+    /// These obligations cannot be tried before a takeover.
+    Standby(&'static [Obligation]),
+    /// An operator should look at it. It changes no obligation.
+    Warning,
+    /// No action is needed.
+    Note,
 }
 
 macro_rules! topics {
-    ($($name:ident $id:literal $step:ident;)*) => {
+    ($($name:ident $id:literal $effect:ident $([$($obligation:ident),*])?;)*) => {
         /// The kinds of findings. Causes are listed before their consequences, and `holdfast status` shows
-        /// findings in this order. An id must never change, because alerts refer to it.
-        /// `docs/reference/findings.md` explains each id.
+        /// findings in this order. Alerts refer to the ids. `docs/reference/findings.md` explains each id.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Topic { $(#[doc = $id] $name),* }
 
@@ -31,9 +37,14 @@ macro_rules! topics {
                 match self { $(Self::$name => $id),* }
             }
 
-            /// The takeover step that this topic concerns.
-            pub fn step(self) -> TakeoverStep {
-                match self { $(Self::$name => TakeoverStep::$step),* }
+            /// The topic with this id. `None` for an id of a newer release.
+            pub fn named(id: &str) -> Option<Self> {
+                match id { $($id => Some(Self::$name),)* _ => None }
+            }
+
+            /// What a finding of this topic means for the verdict.
+            pub fn effect(self) -> Effect {
+                match self { $(Self::$name => Effect::$effect $((&[$(Obligation::$obligation),*]))?),* }
             }
         }
     };
@@ -41,75 +52,106 @@ macro_rules! topics {
 
 topics! {
     // The machines, and the consensus between them.
-    Sidecar "sidecar" Unspecified;
-    Certificate "certificate" Unspecified;
-    Clock "clock" Unspecified;
-    Disk "disk" Unspecified;
-    CpuLimit "cpu-limit" Unspecified;
-    Starved "starved" Unspecified;
-    Slow "slow" Unspecified;
-    Commit "commit" Commit;
-    Quorum "quorum" Unspecified;
+    Sidecar "sidecar" Warning;
+    Expired "certificate-expired" Refutes[Quorum];
+    Certificate "certificate" Warning;
+    Clock "clock" Warning;
+    DiskFull "disk-full" Refutes[Quorum];
+    Disk "disk" Warning;
+    CpuLimit "cpu-limit" Warning;
+    Starved "starved" Warning;
+    Slow "slow" Warning;
+    Replication "replication" Refutes[Quorum];
+    Commit "commit" Refutes[Commit];
+    Quorum "quorum" Refutes[];
     // Findings about the setup around Samba, which the administrator controls.
-    Drained "drained" Unspecified;
-    Hook "hook" Unspecified;
-    Monitor "monitor" Monitor;
-    InstalledSamba "installed-samba" Unspecified;
-    OtherSmbd "other-smbd" Unspecified;
-    Stopped "smbd-stopped" Unspecified;
+    Drained "drained" Note;
+    NodeStopped "node-stopped" Warning;
+    Hook "hook" Warning;
+    Monitor "monitor" Refutes[Monitor];
+    InstalledSamba "installed-samba" Refutes[Reclaim];
+    OtherSmbd "other-smbd" Refutes[Fence];
+    Stopped "smbd-stopped" Warning;
     // The steps of a takeover.
-    SmbConf "smb-conf" Reach;
-    Clusterd "clusterd" Reach;
-    Smbd "smbd" Reach;
-    Reach "reach" Reach;
-    Network "network" Reach;
-    Winbindd "winbindd" Logon;
-    Mount "mount" Share;
-    StorageClient "storage-client" Share;
-    Share "share" Share;
-    Negotiate "negotiate" Reach;
-    Identity "identity" Logon;
-    Users "users" Logon;
-    RunningSamba "running-samba" Durable;
-    Library "library" Durable;
-    ShareOptions "share-options" Durable;
-    NotDurable "not-durable" Durable;
-    Key "key" Reclaim;
-    Space "samba-space" Reclaim;
-    Reclaim "reclaim" Reclaim;
-    Fence "fence" Fence;
+    SmbConf "smb-conf" Refutes[Service];
+    Clusterd "clusterd" Refutes[Service];
+    Databases "databases" Refutes[Quorum];
+    Smbd "smbd" Refutes[Service, Fence];
+    Reach "reach" Refutes[Reach];
+    Network "network" Refutes[Network];
+    Full "full" Refutes[Admission];
+    Winbindd "winbindd" Refutes[Logon];
+    Domain "domain" Refutes[Admission];
+    Mount "mount" Refutes[Storage];
+    StorageClient "storage-client" Refutes[Service];
+    Share "share" Refutes[Share];
+    Waiting "waiting" Refutes[Storage];
+    ShareDiffers "share-differs" Refutes[Match];
+    SambaOptions "samba-options" Refutes[Match];
+    Negotiate "negotiate" Refutes[Match];
+    Identity "identity" Refutes[Match];
+    Users "users" Refutes[Match];
+    RunningSamba "running-samba" Refutes[Durable];
+    Library "library" Refutes[Durable];
+    ShareOptions "share-options" Refutes[Durable];
+    NotDurable "not-durable" Refutes[Durable];
+    Key "key" Refutes[Reclaim];
+    Space "samba-space" Refutes[Reclaim];
+    Reclaim "reclaim" Refutes[Reclaim];
+    Fence "fence" Refutes[Fence];
     // Findings about how the problems above affect handles and clients.
-    Unverified "unverified" Unspecified;
-    Untried "untried" Unspecified;
-    Handle "handle" Unspecified;
-    LocalShare "local-share" Unspecified;
-    MountUsers "mount-users" Unspecified;
-    Standby "standby" Unspecified;
-    Remediation "remediation" Unspecified;
-    Clients "clients" Unspecified;
-    Spare "spare" Unspecified;
-    Addresses "addresses" Unspecified;
-    Settings "settings" Unspecified;
+    Failover "failover" Warning;
+    Unverified "unverified" Warning;
+    Untried "untried" Untried[Match, Reclaim];
+    Handle "handle" Warning;
+    LocalShare "local-share" Warning;
+    Budget "budget" Warning;
+    Forged "forged" Warning;
+    WeakFence "weak-fence" Warning;
+    MountUsers "mount-users" Warning;
+    Standby "standby" Standby[Storage, Share, Reclaim];
+    Remediation "remediation" Note;
+    Clients "clients" Warning;
+    Spare "spare" Warning;
+    Addresses "addresses" Warning;
+    Setup "setup" Warning;
+    Settings "settings" Note;
+    Advice "advice" Note;
 }
 
 impl Topic {
-    /// A finding of this topic.
-    pub fn finding(self, cost: Cost, text: impl Into<String>) -> Finding {
-        self.mark(finding(cost, text))
+    /// A finding of this topic that concerns all shares. `text` should be one sentence that states the
+    /// problem and how to fix it.
+    pub fn finding(self, text: impl Into<String>) -> Finding {
+        // Join the lines, because the text may include a program's output.
+        let text = Vec::from_iter(text.into().lines().map(str::trim)).join(" ");
+        Finding { id: self.id().into(), text, ..Finding::default() }
     }
 
-    /// Assigns this topic to a finding, unless the finding already has a topic.
-    pub fn mark(self, found: Finding) -> Finding {
-        if found.id.is_empty() {
-            Finding { id: self.id().into(), step: self.step().into(), ..found }
-        } else {
-            found
-        }
+    /// A finding of this topic that concerns only `shares`, or all shares if that is empty.
+    pub fn in_shares(
+        self,
+        shares: impl IntoIterator<Item = impl Display>,
+        text: impl Into<String>,
+    ) -> Finding {
+        Finding { shares: shares.into_iter().map(|share| share.to_string()).collect(), ..self.finding(text) }
     }
 
     /// Whether a finding has this topic.
     pub fn is_of(self, found: &Finding) -> bool {
         found.id == self.id()
+    }
+}
+
+impl Effect {
+    /// The effect of a finding. One of a newer release leaves the takeover untried.
+    pub fn of(found: &Finding) -> Self {
+        Topic::named(&found.id).unwrap_or(Topic::Untried).effect()
+    }
+
+    /// Whether this effect refutes one of `obligations`.
+    pub fn refutes(self, obligations: &[Obligation]) -> bool {
+        matches!(self, Self::Refutes(refuted) if refuted.iter().any(|it| obligations.contains(it)))
     }
 }
 
@@ -122,8 +164,8 @@ pub struct Kind {
     pub what: &'static str,
     /// What to do about a difference.
     pub advice: &'static str,
-    /// How severe it is if the nodes differ.
-    pub cost: Cost,
+    /// Whether the subjects are shares. A difference then concerns only these.
+    pub is_of_shares: bool,
     /// Whether every node must report a value for every subject, such as a share or a user. If so, a missing
     /// value counts as a difference between the nodes.
     pub is_complete: bool,
@@ -140,10 +182,9 @@ impl Kind {
                 .map(|(subject, value)| (subject.to_string(), value.to_string()))
                 .collect(),
             is_complete: self.is_complete,
-            cost: self.cost.into(),
+            is_of_shares: self.is_of_shares,
             advice: self.advice.to_owned(),
             id: self.topic.id().into(),
-            step: self.topic.step().into(),
             ..Facts::default()
         }
     }

@@ -211,6 +211,12 @@ impl Mounts {
         self.0.iter().filter(move |mount| mount.file_system == file_system)
     }
 
+    /// Whether any of the mounts is of CephFS.
+    #[must_use]
+    pub fn has_cephfs(&self) -> bool {
+        self.0.iter().any(Mount::is_cephfs)
+    }
+
     /// All mount points, including those at which the automounter has mounted nothing yet.
     pub fn points(&self) -> impl Iterator<Item = &Path> {
         self.0.iter().map(|mount| Path::new(mount.point.as_str()))
@@ -313,6 +319,12 @@ impl Mount {
     #[must_use]
     pub fn is_local_disk(&self) -> bool {
         LOCAL_FILE_SYSTEMS.contains(&self.file_system.as_str())
+    }
+
+    /// Whether this is a mount of CephFS, through the kernel or through FUSE.
+    #[must_use]
+    pub fn is_cephfs(&self) -> bool {
+        ["ceph", "fuse.ceph-fuse"].contains(&self.file_system.as_str())
     }
 
     /// Converts a path at or below the mount point into the corresponding path from the root of the mounted

@@ -1,19 +1,19 @@
 //! Checks of this machine that may block, because they run programs or access other file systems.
 //!
 //! Each *probe* runs periodically on a blocking thread, and caches its findings and facts here. So no report
-//! or request waits for a probe. A probe that hangs, or has no result yet, is itself reported as a finding.
+//! or request waits for a probe. A probe that hangs, or has no result yet, gives no proof.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use proto::pb::ops::v1::{Cost, Facts, Finding, Proof};
+use proto::pb::ops::v1::{Facts, Finding, Obligation, Proof};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::health_warning::Topic;
+use crate::health_warning::{Effect, Topic};
 use crate::{os, tasks};
 
 /// A probe that has run for this long is reported as hung.
@@ -31,8 +31,6 @@ pub struct Found {
     pub findings: Vec<Finding>,
     /// The values that must be equal on all nodes.
     pub facts: Vec<Facts>,
-    /// The number of failures that kept the probe from trying the later steps of a takeover.
-    pub faults: u32,
     /// If the probe used cached input, such as the list of shares, the time at which that input was read.
     pub read_at: Option<Instant>,
 }
@@ -58,9 +56,14 @@ struct Results {
 struct Probed {
     found: Option<Arc<Found>>,
     running_since: Option<Instant>,
-    /// The start time of the latest attempt. `worked_at` is the start time of the latest successful attempt.
+    /// The start time of the latest attempt.
     tried_at: Option<Instant>,
-    worked_at: Option<Instant>,
+}
+
+impl Probed {
+    fn hangs(&self) -> bool {
+        self.running_since.is_some_and(|since| since.elapsed() >= ANSWER_TIMEOUT)
+    }
 }
 
 impl Survey {
@@ -84,7 +87,10 @@ impl Survey {
                     let found = probe();
                     // Do not back off after a slow run while this node is unable to serve clients. We must
                     // notice its recovery before a cluster manager moves the clients away.
-                    let is_urgent = found.findings.iter().any(|finding| finding.cost() == Cost::Service);
+                    let is_urgent = found
+                        .findings
+                        .iter()
+                        .any(|it| Effect::of(it).refutes(&[Obligation::Service, Obligation::Logon]));
                     survey.prove(what, started_at, found);
                     (probe, is_urgent)
                 })
@@ -111,37 +117,24 @@ impl Survey {
         self.replace(what, Some(began_at), found);
     }
 
-    /// Returns when the probe for `what` last ran, and when it last succeeded. The verdict uses this to
-    /// decide whether the takeover step that the probe tests works on this node.
-    pub fn proof(&self, what: Topic) -> Option<Proof> {
-        let results = self.0.lock();
-        let ago = |at: Instant| statedb::Millis::from(at.elapsed()).0;
-        let Probed { found, tried_at, worked_at, .. } = results.probes.get(&what)?;
-        Some(Proof {
-            step: what.step().into(),
-            tried_ms_ago: tried_at.map_or(u64::MAX, ago),
-            worked_ms_ago: worked_at.map(ago),
-            faults: found.as_ref()?.faults,
-            result: String::new(),
-        })
+    /// The probes that have a result and do not hang, each with the time of its last run.
+    pub fn proofs(&self) -> Vec<Proof> {
+        let proof = |(what, probed): (&Topic, &Probed)| {
+            let tried_at = probed.tried_at.filter(|_| !probed.hangs())?;
+            Some(Proof { check: what.id().into(), tried_ms_ago: statedb::Millis::from(tried_at.elapsed()).0 })
+        };
+        self.0.lock().probes.iter().filter_map(proof).collect()
     }
 
     fn replace(&self, what: Topic, tried_at: Option<Instant>, found: Found) {
         let before =
             self.0.lock().probes.get(&what).and_then(|probed| probed.found.clone()).unwrap_or_default();
         let new = found.findings.iter().filter(|finding| !before.findings.contains(finding));
-        new.filter(|finding| finding.cost() != Cost::Nothing).for_each(|finding| warn!("{}", finding.text));
+        new.filter(|finding| Effect::of(finding) != Effect::Note)
+            .for_each(|finding| warn!("{}", finding.text));
         let has_new_facts = before.facts != found.facts;
         let mut results = self.0.lock();
-        let works = !found
-            .findings
-            .iter()
-            .any(|finding| finding.cost() >= Cost::Protection || Topic::Standby.is_of(finding));
-        let worked_at =
-            tried_at.filter(|_| works).or(results.probes.get(&what).and_then(|probe| probe.worked_at));
-        results
-            .probes
-            .insert(what, Probed { found: Some(Arc::new(found)), running_since: None, tried_at, worked_at });
+        results.probes.insert(what, Probed { found: Some(Arc::new(found)), running_since: None, tried_at });
         if has_new_facts {
             // The version is random, so that a restarted sidecar does not reuse an earlier version.
             results.facts_version = rand::random_range(1..u64::MAX);
@@ -154,26 +147,18 @@ impl Survey {
         Some(self.0.lock().probes.get(&what)?.found.as_ref()?.read_at?.elapsed())
     }
 
-    /// Whether this probe was started, or has a result.
-    pub fn has(&self, what: Topic) -> bool {
-        self.0.lock().probes.contains_key(&what)
-    }
-
-    /// The findings of all probes.
+    /// The findings of all probes. A probe that hangs keeps those of its last run.
     pub fn findings(&self) -> Vec<Finding> {
-        let results = self.0.lock();
-        let of_probe = |(what, Probed { found, running_since, .. }): (&Topic, &Probed)| {
-            let unanswered = match running_since.filter(|since| since.elapsed() >= ANSWER_TIMEOUT) {
-                Some(_) => Some((*what, "gets no answer: look for a file system that hangs")),
-                None => found.is_none().then_some((Topic::Unverified, "has no result yet")),
-            };
-            let unanswered = unanswered.map(|(topic, text)| {
-                topic.finding(Cost::Protection, format!("its check {:?} {text}", what.id()))
-            });
-            let findings = found.iter().flat_map(|found| found.findings.clone());
-            findings.map(|finding| what.mark(finding)).chain(unanswered).collect::<Vec<_>>()
-        };
-        results.probes.iter().flat_map(of_probe).collect()
+        let mut all = Vec::new();
+        for (what, probed) in &self.0.lock().probes {
+            all.extend(probed.found.iter().flat_map(|found| found.findings.clone()));
+            if probed.hangs() {
+                let text =
+                    format!("its check {:?} gets no answer: look for a file system that hangs", what.id());
+                all.push(Topic::Unverified.finding(text));
+            }
+        }
+        all
     }
 
     /// Returns the version of the facts. Also returns the facts of all probes if `is_wanted(version)` is
@@ -192,24 +177,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_probe_without_a_recent_answer_costs_protection() {
+    fn a_probe_without_a_recent_answer_gives_no_proof_and_keeps_its_findings() {
         let survey = Survey::default();
         let now = Instant::now();
-        let answered = || Some(Arc::default());
-        for (found, running_since, expected) in [
-            (None, Some(now), "has no result yet"),
-            (answered(), None, ""),
-            (answered(), Some(now), ""),
-            (answered(), Some(now - ANSWER_TIMEOUT), "gets no answer"),
+        let found = Some(Arc::new(Some(Topic::Space.finding("full")).into()));
+        for (tried_at, running_since, proofs, findings) in [
+            (None, Some(now), 0, 1),
+            (Some(now), None, 1, 1),
+            (Some(now), Some(now), 1, 1),
+            (Some(now), Some(now - ANSWER_TIMEOUT), 0, 2),
         ] {
-            survey.0.lock().probes.insert(Topic::Disk, Probed { found, running_since, ..Probed::default() });
-            let findings = survey.findings();
-            assert_eq!(findings.len(), usize::from(!expected.is_empty()), "{findings:?}");
-            assert!(
-                findings
-                    .iter()
-                    .all(|finding| finding.cost() == Cost::Protection && finding.text.contains(expected))
-            );
+            let probed = Probed { found: found.clone(), running_since, tried_at };
+            survey.0.lock().probes.insert(Topic::Space, probed);
+            assert_eq!((survey.proofs().len(), survey.findings().len()), (proofs, findings));
         }
     }
 }

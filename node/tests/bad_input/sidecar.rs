@@ -201,7 +201,7 @@ impl Site {
         }
         let status: serde_json::Value = serde_json::from_str(&ended.stdout).expect("what is printed is JSON");
         let exit_code = match status["condition"].as_str() {
-            Some("would-fail" | "not-serving") => 2,
+            Some("would-fail" | "not-serving" | "partly-serving") => 2,
             Some("protected") if status["warnings"] == serde_json::json!([]) => 0,
             _ => 1,
         };

@@ -31,7 +31,9 @@ impl Draft {
     fn can_merge_with(&self, other: &Self) -> bool {
         self.needs_prefix
             && other.needs_prefix
-            && self.finding.cost == other.finding.cost
+            && self.finding.id == other.finding.id
+            && self.finding.level == other.finding.level
+            && self.finding.shares == other.finding.shares
             && self.finding.text == other.finding.text
     }
 

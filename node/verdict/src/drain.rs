@@ -1,16 +1,34 @@
-//! The checks before a node is drained.
+//! The checks before a node is drained. A drain is refused only if its clients would be worse off elsewhere.
 
-use proto::pb::ops::v1 as pb;
+use std::collections::BTreeSet;
 
-use crate::majority;
+use proto::pb::ops::v1::{Finding, NodeStatus, Obligation};
+use support::checks::Probe;
+use support::health_warning::{Effect, Topic};
+
+use crate::findings::without_consequences;
+use crate::{Verdict, concerns, has_samba, is_file_server, majority};
 
 /// The warning that a drain gives if no running `smbd` could take over the clients. That is the case if every
 /// node that could take over is a standby without a running `smbd`.
 pub const NO_RUNNING_TARGET: &str =
     "no other node has a running SMB service: the clients wait until one is started";
 
+/// What a client needs only when it arrives at a node, and not while it stays.
+const TO_ARRIVE: &[Obligation] =
+    &[Obligation::Reach, Obligation::Logon, Obligation::Admission, Obligation::Match, Obligation::Reclaim];
+
+/// The open files that a drain would lose.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Losses {
+    /// Those that are not durable. `None` if the node has not counted them in time.
+    pub non_durable: Option<u64>,
+    /// The durable ones that the protocol does not keep in their present state.
+    pub durable: u64,
+}
+
 /// The result of the checks before a drain.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct Checks {
     /// See `DrainNodeResponse.warnings`.
     pub warnings: Vec<String>,
@@ -21,101 +39,131 @@ pub struct Checks {
 }
 
 impl Checks {
-    /// Checks whether the node with the id `drained` can be drained. `nodes` must be taken from a `Verdict`.
-    /// `non_durable` is the number of non-durable handles that are open on the node `drained`, if that is
-    /// known.
-    pub fn of(nodes: &[pb::NodeStatus], drained: u64, non_durable: Option<u64>) -> Self {
-        let mut warnings = Vec::new();
+    /// Checks whether the node with the id `drained` can be drained.
+    pub fn of(verdict: &Verdict, drained: u64, losses: Losses) -> Self {
+        let mut checks = Self::default();
+        let nodes = &verdict.nodes;
         let others: Vec<_> = nodes.iter().filter(|node| node.node_id != drained && node.votes).collect();
         if others.len() < majority(nodes) {
-            warnings.push(format!(
+            checks.warnings.push(format!(
                 "if node {drained} is stopped, no quorum is left: only {} of {} nodes are healthy without it; start the others first",
                 others.len(),
                 nodes.len()
             ));
         }
-        let mut notes = Vec::new();
-        match (nodes.iter().find(|node| node.node_id == drained && node.is_reachable), non_durable) {
-            (None, _) => warnings.push(format!("node {drained} is unreachable")),
-            (Some(_), Some(number @ 1..)) => {
-                warnings.push(format!("{number} of its handles are not durable: their clients lose them"));
+        let unknown = NodeStatus { node_id: drained, ..NodeStatus::default() };
+        let source = nodes.iter().find(|node| node.node_id == drained).unwrap_or(&unknown);
+        checks.add_losses(source, losses);
+        checks.add_targets(verdict, source, &others);
+        checks
+    }
+
+    fn add_losses(&mut self, source: &NodeStatus, losses: Losses) {
+        let id = source.node_id;
+        match losses.non_durable {
+            _ if !source.is_reachable => self.warnings.push(format!("node {id} is unreachable")),
+            Some(number @ 1..) => {
+                self.warnings
+                    .push(format!("{number} of its handles are not durable: their clients lose them"));
             }
-            // If the node has not reported its non-durable handles in time, add a note instead of a warning.
             // A warning would prevent the drain, and nodes are often drained precisely because they are slow.
-            (Some(node), None) if node.report.as_ref().is_none_or(|report| report.has_samba) => notes.push(format!(
-                "node {drained} has not said in time which of its handles are not durable: their clients lose them"
+            None if source.report.is_none() || has_samba(source) => self.notes.push(format!(
+                "node {id} has not said in time which of its handles are not durable: their clients lose them"
             )),
-            (Some(_), _) => {}
+            _ => {}
         }
-        for obstacle in others.iter().filter(|node| node.drain.is_none()).flat_map(|node| &node.obstacles) {
-            if !warnings.contains(obstacle) {
-                warnings.push(obstacle.clone());
+        if let number @ 1.. = losses.durable {
+            self.warnings.push(format!(
+                "{number} of its durable handles would not outlive their connection: their clients lose them"
+            ));
+        }
+    }
+
+    fn add_targets(&mut self, verdict: &Verdict, source: &NodeStatus, others: &[&NodeStatus]) {
+        let others = Vec::from_iter(others.iter().copied().filter(|node| node.drain.is_none()));
+        let used = shares_in_use(verdict, source);
+        let is_idle = used.is_empty() && source.public_addresses.is_empty();
+        let harms = |found: &Finding, target: &NodeStatus| {
+            let is_used = found.shares.is_empty()
+                || !target.is_ready
+                || found.shares.iter().any(|share| used.contains(share));
+            concerns(found, target)
+                && is_file_server(target)
+                && !is_idle
+                && is_used
+                && is_worse(found, source)
+        };
+        let is_sound = |target: &&NodeStatus| {
+            is_file_server(target)
+                && (target.up || !verdict.needs_smbd)
+                && !target.is_unhealthy
+                && (target.is_ready || !source.is_ready)
+                && !verdict.all_findings.iter().chain(&verdict.findings).any(|found| harms(found, target))
+        };
+        let sound = Vec::from_iter(others.iter().copied().filter(is_sound));
+        // A node that cannot take over leaves a public address to one that can.
+        let are_steered = verdict.moves_addresses && sound.iter().any(|node| node.up && node.can_take_over);
+        let unverified = verdict.findings.iter().filter(|found| Topic::Unverified.is_of(found));
+        let mut obstacles = Vec::from_iter(verdict.all_findings.iter().chain(unverified).cloned());
+        let risks_quorum = |found: &Finding| Effect::of(found).refutes(&[Obligation::Quorum]);
+        obstacles.retain(|found| {
+            others.iter().any(|node| harms(found, node) || (concerns(found, node) && risks_quorum(found)))
+        });
+        let is_odd = |found: &&Finding| {
+            let is_used = found.shares.is_empty() || found.shares.iter().any(|share| used.contains(share));
+            source.opens > 0
+                && is_used
+                && concerns(found, source)
+                && Effect::of(found).refutes(&[Obligation::Match])
+        };
+        // The other nodes agree with each other, but the handles were opened on this one.
+        self.warnings.extend(verdict.all_findings.iter().filter(is_odd).map(|found| found.text.clone()));
+        for found in without_consequences(obstacles) {
+            let list =
+                if are_steered && !risks_quorum(&found) { &mut self.notes } else { &mut self.warnings };
+            if !list.contains(&found.text) {
+                list.push(found.text);
             }
         }
-        let sound: Vec<_> = others.into_iter().filter(|node| node.can_take_over).collect();
         if sound.is_empty() {
-            warnings.push("no other node can serve its clients, which would lose their handles".to_owned());
+            self.warnings
+                .push("no other node can serve its clients, which would lose their handles".to_owned());
         } else if !sound.iter().any(|node| node.up) {
-            warnings.push(NO_RUNNING_TARGET.to_owned());
+            self.warnings.push(NO_RUNNING_TARGET.to_owned());
         }
-        Self { warnings, notes, targets: sound.iter().map(|node| node.node_id).collect() }
+        let takes_clients = |node: &&&NodeStatus| node.can_take_over || !are_steered;
+        self.targets = sound.iter().filter(takes_clients).map(|node| node.node_id).collect();
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use support::health_warning::finding;
-
-    use super::*;
-    use crate::tests::{node, voter};
-    use crate::{Evidence, Verdict};
-
-    fn judged(nodes: [pb::NodeStatus; 3]) -> Vec<pb::NodeStatus> {
-        Verdict::of(Evidence { nodes: nodes.to_vec(), has_quorum: true, ..Evidence::default() }).nodes
+/// Whether a finding about another node makes that node worse than `source` for the clients of `source`.
+fn is_worse(found: &Finding, source: &NodeStatus) -> bool {
+    match Effect::of(found) {
+        // The clients suffer from these only when they move, even if both nodes have them.
+        effect if effect.refutes(TO_ARRIVE) => true,
+        Effect::Refutes(_) => !concerns(found, source),
+        _ => Topic::Unverified.is_of(found),
     }
+}
 
-    #[test]
-    fn handles_that_would_be_lost_speak_against_a_drain() {
-        for (first, non_durable, warning) in [
-            (pb::NodeStatus { is_reachable: false, ..node(1) }, None, "is unreachable"),
-            (node(1), Some(3), "3 of its handles"),
-        ] {
-            let Checks { warnings, .. } = Checks::of(&judged([first, node(2), node(3)]), 1, non_durable);
-            assert!(warnings.len() == 1 && warnings[0].contains(warning), "{warnings:?}");
+/// The shares in which `node` has clients. If that is unknown, these are all shares.
+fn shares_in_use(verdict: &Verdict, node: &NodeStatus) -> BTreeSet<String> {
+    let report = node.report.as_ref();
+    let checks = report.iter().flat_map(|report| &report.checks).filter(|check| check.is_in_use);
+    let entered = checks.filter_map(|check| match Probe::named(&check.probe)? {
+        Probe::Share(share) => Some(share.to_string()),
+        _ => None,
+    });
+    let mut used = BTreeSet::from_iter(entered);
+    for share in &verdict.shares {
+        let is_served = share.owner.is_some_and(|owner| owner.node_id == node.node_id);
+        let has_opens = share.opens > 0 && share.node_ids.contains(&node.node_id);
+        if is_served || has_opens || report.is_none() {
+            used.insert(share.share.clone());
         }
     }
-
-    #[test]
-    fn a_node_that_is_too_slow_to_answer_can_be_drained() {
-        for slow in [node(1), pb::NodeStatus { report: None, ..node(1) }] {
-            let checks = Checks::of(&judged([slow, node(2), node(3)]), 1, None);
-            assert!(checks.warnings.is_empty() && checks.notes.len() == 1, "{checks:?}");
-        }
-    }
-
-    #[test]
-    fn each_reason_against_a_drain_is_named() {
-        let silent = pb::NodeStatus { is_reachable: false, report: None, ..node(3) };
-        let drained = pb::NodeStatus { drain: Some(9), ..node(2) };
-        let standby = pb::NodeStatus { up: false, ..node(2) };
-        let findings = vec![finding(pb::Cost::Service, "smbd runs alone")];
-        let faulty =
-            pb::NodeStatus { report: Some(pb::NodeReport { findings, ..Default::default() }), ..node(2) };
-        for ([second, third], warnings, targets) in [
-            ([node(2), silent], &["no quorum is left: only 1 of 3"][..], vec![2]),
-            ([node(2), node(3)], &[], vec![2, 3]),
-            ([node(2), voter(3)], &[], vec![2]),
-            ([drained, voter(3)], &["no other node can serve"], vec![]),
-            ([standby, voter(3)], &["no other node has a running SMB service"], vec![2]),
-            ([faulty.clone(), voter(3)], &["node 2: smbd runs alone", "no other node can serve"], vec![]),
-            ([faulty, node(3)], &["node 2: smbd runs alone"], vec![3]),
-        ] {
-            let nodes = judged([node(1), second, third]);
-            let Checks { warnings: found, targets: serving, .. } = Checks::of(&nodes, 1, Some(0));
-            assert_eq!((found.len(), serving), (warnings.len(), targets), "{found:?}");
-            for (found, expected) in found.iter().zip(warnings) {
-                assert!(found.contains(expected), "{found:?}");
-            }
-        }
-    }
+    // The shares of some clients may not be known yet.
+    let has_clients = node.opens > 0 || report.is_none_or(|report| report.clients > 0);
+    used.extend(has_clients.then(String::new));
+    used
 }

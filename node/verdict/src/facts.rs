@@ -1,6 +1,6 @@
 //! Compares the facts that must be equal on the nodes.
 //!
-//! A node's report carries the description of each kind of fact, including how severe a difference is and how
+//! A node's report carries the description of each kind of fact, including the topic of a difference and how
 //! to fix it. To add a kind, define a [`Kind`] in the module that collects the values; no change is needed
 //! here. Each kind is compared only among the nodes that report it.
 //!
@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use proto::pb::ops::v1::{Cost, Facts, Finding};
+use proto::pb::ops::v1::{Facts, Finding};
 use support::health_warning::Topic;
 
 /// The prefix of the line that holds the password checksum in an account's facts. Messages must never show
@@ -47,6 +47,16 @@ pub fn compare<'a>(nodes: impl IntoIterator<Item = (u64, &'a [Facts])>) -> Vec<D
     kinds.values().flat_map(compare_kind).collect()
 }
 
+/// The protected shares that any of these nodes has in its `smb.conf`, in order.
+pub fn offered<'a>(nodes: impl IntoIterator<Item = &'a [Facts]>) -> Vec<String> {
+    let lists = nodes.into_iter().flatten().filter(|kind| lists_shares(kind));
+    BTreeSet::from_iter(lists.flat_map(|kind| kind.values.keys())).into_iter().cloned().collect()
+}
+
+fn lists_shares(kind: &Facts) -> bool {
+    kind.is_of_shares && kind.is_complete
+}
+
 fn compare_kind(of_nodes: &BTreeMap<u64, &Facts>) -> Vec<Difference> {
     // Every node sends its own description of this kind of fact, so pick one.
     let Some(kind) = of_nodes.values().next_back() else { return Vec::new() };
@@ -55,7 +65,7 @@ fn compare_kind(of_nodes: &BTreeMap<u64, &Facts>) -> Vec<Difference> {
     let mut others = Vec::new();
     let (local, shared): (Vec<_>, Vec<_>) =
         subjects.into_iter().partition(|subject| is_local(of_nodes, subject));
-    let local = about_local_shares(of_nodes, &local, shared.is_empty());
+    let local = about_local_shares(of_nodes, &local);
     for subject in shared {
         let groups = groups_by_value(of_nodes, subject, kind.is_complete);
         let [reference, runner_up, ..] = &groups[..] else { continue };
@@ -76,10 +86,12 @@ fn compare_kind(of_nodes: &BTreeMap<u64, &Facts>) -> Vec<Difference> {
                 kind.advice,
             );
             let node_ids = blamed().flat_map(|group| group.nodes.clone()).collect();
-            let finding = Finding { cost: kind.cost, text, id: kind.id.clone(), step: kind.step, node_ids };
+            let id = if are_empty { Topic::Mount.id() } else { &kind.id }.to_owned();
+            let shares = Vec::from_iter(kind.is_of_shares.then(|| subject.clone()));
+            let finding = Finding { text, id, node_ids, shares, ..Finding::default() };
             let nodes = of_nodes.keys().copied().collect();
             let absent = are_empty.then(|| subject.clone());
-            let is_of_smb_conf = kind.is_complete && Topic::Share.is_of(&finding);
+            let is_of_smb_conf = lists_shares(kind);
             found.push(Difference {
                 kind: kind.what.clone(),
                 nodes,
@@ -154,13 +166,8 @@ fn is_local(of_nodes: &BTreeMap<u64, &Facts>, share: &str) -> bool {
         && all.iter().all(|directory| directory.mount_point == all[0].mount_point)
 }
 
-/// Reports that `shares` are on local disks, and are therefore unprotected. `are_all` is true if these are
-/// the cluster's only shares. Only in that case does the finding make the whole cluster count as unprotected.
-fn about_local_shares(
-    of_nodes: &BTreeMap<u64, &Facts>,
-    shares: &[&String],
-    are_all: bool,
-) -> Option<Difference> {
+/// Reports that `shares` are on local disks, and are therefore unprotected.
+fn about_local_shares(of_nodes: &BTreeMap<u64, &Facts>, shares: &[&String]) -> Option<Difference> {
     /// The maximum number of shares that the message names. Further shares are named once the administrator
     /// has fixed the first ones.
     const NAMED_MAX: usize = 8;
@@ -177,12 +184,12 @@ fn about_local_shares(
         let text = format!(
             "share {named} is an empty directory on a local disk of each node: unless a takeover mounts its volume, {command}"
         );
-        Topic::Untried.finding(Cost::Attention, text)
+        Topic::Untried.in_shares(shares, text)
     } else {
         let text = format!(
             "share {named} is on a local disk of each node, so its handles are not protected: put it on the shared storage, or {command}"
         );
-        Topic::LocalShare.finding(if are_all { Cost::Protection } else { Cost::Attention }, text)
+        Topic::LocalShare.in_shares(shares, text)
     };
     Some(Difference {
         finding: Finding { node_ids: of_nodes.keys().copied().collect(), ..finding },
@@ -196,7 +203,10 @@ fn first_for_each_node(all: Vec<Difference>) -> impl Iterator<Item = Difference>
     let mut firsts = BTreeMap::<_, Difference>::new();
     for mut difference in all {
         let subjects = std::mem::take(&mut difference.subjects);
-        firsts.entry(difference.finding.node_ids.clone()).or_insert(difference).subjects.extend(subjects);
+        let shares = std::mem::take(&mut difference.finding.shares);
+        let first = firsts.entry(difference.finding.node_ids.clone()).or_insert(difference);
+        first.subjects.extend(subjects);
+        first.finding.shares.extend(shares);
     }
     firsts.into_values().map(|mut first| {
         let more = first.subjects.len() - 1;
@@ -229,10 +239,10 @@ mod tests {
     use super::*;
 
     const SHARE: Kind = Kind {
-        topic: Topic::Share,
+        topic: Topic::ShareDiffers,
         what: "share",
         advice: "copy it",
-        cost: Cost::Protection,
+        is_of_shares: true,
         is_complete: true,
     };
     const DEVICE: Kind = Kind { what: "the device of", is_complete: false, ..SHARE };
@@ -286,13 +296,13 @@ mod tests {
 
     #[test]
     fn equal_disks_of_two_machines_are_local_even_if_two_nodes_share_one() {
-        for (ids, expected) in [([1, 1, 1], &[][..]), ([1, 1, 2], &[Cost::Protection])] {
+        for (ids, expected) in [([1, 1, 1], &[][..]), ([1, 1, 2], &["local-share"])] {
             let nodes = ids.map(|id| {
                 let directory = LocalDirectory { mount_point: "/data".to_owned(), id, may_get_volume: false };
                 [Facts { local: [("data".to_owned(), directory)].into(), ..DEVICE.facts([("data", "8")]) }]
             });
             let found = compare((1..).zip(nodes.iter().map(|facts| &facts[..])));
-            assert_eq!(Vec::from_iter(found.iter().map(|found| found.finding.cost())), expected);
+            assert_eq!(Vec::from_iter(found.iter().map(|found| &*found.finding.id)), expected);
         }
     }
 
@@ -318,7 +328,7 @@ mod tests {
             let found = compare((1..).zip(nodes.iter().map(|facts| &facts[..])));
             assert_eq!(found.len(), usize::from(expected), "{case}");
             for Difference { finding, .. } in found {
-                assert_eq!(finding.cost(), Cost::Attention);
+                assert_eq!(finding.shares, ["print$"]);
                 assert!(finding.text.contains("`holdfast shares unprotect 'print$'`"), "{finding:?}");
             }
         }

@@ -30,7 +30,7 @@ oneofs! {
         value: ChangeSettings Observe ReportHook ChangeDatabases Remediate ChangeFenceTarget SetAddressList;
         one:
             CloseOpen { open } = CloseOpen, DrainNode { node } = DrainNode,
-            UndrainNode { node } = UndrainNode;
+            UndrainNode { node } = UndrainNode, StopNode { node } = StopNode, StartNode { node } = StartNode;
         message:
             RegisterNode = pb::RegisterNode { instance, arbiter; node = node_id }
             NodeDown = pb::NodeDown { incarnation, silence; node = node_id }
@@ -56,7 +56,7 @@ oneofs! {
     }
     ObservationKind = pb::observation::Kind {
         empty: Admitted;
-        one: Placed { orphans } = Placed;
+        one: Placed { orphans } = Placed, NeverDurable { opens } = NeverDurable;
     }
     SettingsChange = Change {
         empty: Settle;

@@ -1,7 +1,8 @@
 //! Conversions of enumerations without data, with one table for each.
 
 use statedb::{
-    Arbiter, CloseReason, CreateAction, Durability, LeaseVersion, OplockState, RemediationLimit, Step,
+    Arbiter, CloseReason, CreateAction, DrainCause, Durability, LeaseVersion, OplockState, RemediationLimit,
+    Step,
 };
 
 use super::field::*;
@@ -52,6 +53,7 @@ enumerations! {
         TooLarge, DiskFull, NotReplicated, FenceFailed
     }
     CreateAction or Opened = pb::CreateAction { Superseded, Opened, Created, Overwritten }
+    DrainCause = storage::DrainCause { Unhealthy, Stop; Operator = Unspecified }
     Durability = pb::Durability { Resilient, Persistent; DurableV1 = V1, DurableV2 = V2 }
     LeaseVersion = pb::LeaseVersion { V1, V2 }
     OplockState = pb::OplockState { Held, Breaking }

@@ -112,7 +112,7 @@ oneof_messages! { Record = pb::Record { record } }
 messages! {
     Node = pb::NodeRecord {
         incarnation, instance, state, first_outstanding, superseded, responses, arbiter, registered_at,
-        dead_incarnations, drained_at, is_unhealthy, storage, clients_wait, remediation, fence_target
+        dead_incarnations, drained_at, drain_cause, storage, clients_wait, remediation, fence_target
     } + { encode(_) { node_id: 0 } }
     Remediation = pb::Remediation { changed_at, in_force, held_back, last_step, last_move, moved_for }
     FenceTarget = pb::FenceTarget { terms, sessions, machine }

@@ -175,6 +175,8 @@ pub struct Rehearsal {
     pub access: u32,
     /// The groups of the user's logon, from [`crate::Request::StoreOpen`]. `None` if they are unknown.
     pub groups: Option<Vec<u8>>,
+    /// Whether `smbd` checks only the user's access to the share, and does not touch the storage.
+    pub is_user_only: bool,
 }
 
 /// The text in [`Rehearsed::failure`] if `smbd` does not offer the requested share.

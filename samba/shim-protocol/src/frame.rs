@@ -46,7 +46,7 @@ use crate::file::{
 use crate::tdb::{Database, TdbError};
 
 /// The version of this protocol, checked in [`Request::Hello`].
-pub const PROTOCOL: u16 = 14;
+pub const PROTOCOL: u16 = 15;
 
 /// A wildcard file key that no real file has. While at least one file is waiting to be deleted, the sidecar
 /// also marks this key as due for deletion in the shared page. By looking up this key, `smbd` can tell
@@ -396,6 +396,16 @@ pub enum Request {
         /// The TreeId.
         tree_id: u32,
     },
+    /// Reports how a client's request in a share has ended, or that it waits for storage that has failed. It
+    /// is sent only while [`crate::PageReader::must_report_requests`], and at most every two seconds.
+    Answered {
+        /// The TreeId.
+        tree_id: u32,
+        /// Whether the request has failed or waits.
+        has_failed: bool,
+    },
+    /// Reports that a client tries to log on. It is sent as seldom as [`Self::Answered`].
+    LoggingOn,
     /// Reports the storage session through which the process is about to access a share. The sidecar replies
     /// once the cluster has recorded the session. This request is sent only if
     /// [`crate::StorageTraits::has_sessions`] is set.
@@ -694,6 +704,8 @@ messages!(Request {
     0x24 => Creating(create),
     0x25 => NotCreating { name },
     0x26 => Crash { pid },
+    0x27 => Answered { tree_id, has_failed },
+    0x28 => LoggingOn,
     0x30 => TreeConnect { tree_id, share, is_home, is_smb1 },
     0x31 => EnterShare { tree_id, directory, device, follows_wide_links },
     0x32 => LeaveShare { tree_id },
@@ -853,7 +865,7 @@ fields!(structures:
     HandleState { position, allocation_size, is_write_time_sticky, has_marked_file }
     Create { name, client_guid, create_guid, directory, uid, file, lease, announces }
     Deletion { share, directory, path, file, state, owner, uid, groups }
-    Rehearsal { share, has_fixed_path, owner, client, directory, path, file, state, access, groups }
+    Rehearsal { share, has_fixed_path, owner, client, directory, path, file, state, access, groups, is_user_only }
     Rehearsed { failure, root, is_empty, is_restricted, cpu_ns, details }
     StorageSession { cluster, client, mount_point, ends_with_process }
     RootDetails { errno, resolved, has_other_path }

@@ -82,6 +82,7 @@ pub const IN_USE_RECORD_MAX: usize = 1024;
 const ALL_OPENS: u32 = 1;
 const ALL_FILES: u32 = 2;
 const NEW_OPENS: u32 = 4;
+const REQUESTS: u32 = 8;
 
 /// The bits of the page's `storage` field, one for each field of `StorageTraits`.
 const IS_FENCED: u32 = 1;
@@ -480,6 +481,12 @@ impl PageWriter {
         self.set_look_at(NEW_OPENS, asks);
     }
 
+    /// Sets whether `smbd` processes report what becomes of their clients' requests. This is needed while the
+    /// node has a fault, to tell whether the fault hurts anybody.
+    pub fn set_report_requests(&mut self, reports: bool) {
+        self.set_look_at(REQUESTS, reports);
+    }
+
     /// Publishes the present time of day of the node whose clock is furthest behind, in nanoseconds since
     /// 1970.
     pub fn set_slowest_time_of_day(&mut self, time_ns: i64) {
@@ -784,6 +791,11 @@ impl PageReader {
     pub fn must_ask_before_share_modes(&self, file_id: &[u8]) -> bool {
         self.mapping.layout().look_at_all.load(Ordering::SeqCst) & ALL_FILES != 0
             && self.may_track_file(file_id)
+    }
+
+    /// See [`PageWriter::set_report_requests`].
+    pub fn must_report_requests(&self) -> bool {
+        self.mapping.layout().look_at_all.load(Ordering::SeqCst) & REQUESTS != 0
     }
 
     /// See [`PageWriter::set_ask_before_opens`].

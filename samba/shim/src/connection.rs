@@ -99,6 +99,17 @@ pub(crate) fn tell(file: [u8; 24], request: &Request, on_reply: impl FnOnce(Opti
     }
 }
 
+/// Sends a request that may be lost. It is dropped if reports are waiting, because finishing them runs
+/// callbacks, which the caller may not expect. Returns whether it was sent.
+pub(crate) fn notify(request: &Request) -> bool {
+    let is_free = outbox::is_empty();
+    if is_free {
+        self_fence::child::adopt();
+        ask_now(request, Vec::new());
+    }
+    is_free
+}
+
 /// Like `ask`, but does not first send the reports that are queued in `deferred`. `expected` holds the
 /// database records that the sidecar will probably need. They are sent along with the request to save a round
 /// trip.

@@ -36,6 +36,7 @@
 //! | `evictions` | the times that CephFS gives a file when it evicts a client |
 //! | `storage_session` | the CephFS sessions that the storage fence has to evict |
 //! | `dead_mount` | errors that wait for a failover |
+//! | `demand` | reports of whether a fault hurts clients |
 //! | `other_mounts` | file ids that do not wait for the mounts of other shares |
 //!
 //! Samba handles all requests of a process in one thread, so the state here is local to that thread.
@@ -48,6 +49,7 @@ mod create_contexts;
 mod create_file;
 mod dead_mount;
 mod deletion;
+mod demand;
 mod driver;
 mod evictions;
 mod files;

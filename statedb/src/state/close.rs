@@ -86,7 +86,7 @@ impl State {
         self.transitions.push(Transition::of(&open, TransitionKind::Closed { reason, loss }));
         // Record that the client has lost its right to cache the file. Skip this if a connected client has
         // closed the open itself, because that client will never try to reclaim the open.
-        if reason.is_some() || loss != Loss::Nothing {
+        if reason.is_some() || !matches!(loss, Loss::Nothing | Loss::Drain(_)) {
             self.note_caching(
                 open.description.file,
                 open.description.caching_after_reclaim(),

@@ -81,6 +81,17 @@ pub enum Command {
         /// The node.
         node: NodeId,
     },
+    /// A node drains itself because it is being stopped. Unlike [`Self::DrainNode`], this is no maintenance.
+    /// No effect if the node is drained already.
+    StopNode {
+        /// The node.
+        node: NodeId,
+    },
+    /// Ends the drain that [`Self::StopNode`] has begun, and no other.
+    StartNode {
+        /// The node.
+        node: NodeId,
+    },
     /// Reports the result of a hook on a node. Changes nothing: the entry is only for operators.
     ReportHook(HookReport),
     /// Changes the owner of a public address. An SMB service uses this command to acquire a free address, or
@@ -162,6 +173,12 @@ pub enum ObservationKind {
     },
     /// The node has admitted its first client since writing the records of the orphans.
     Admitted,
+    /// The node has seen the last report of the SMB service that has lost its clients.
+    NeverDurable {
+        /// The number of open files in that report that the cluster does not know, because they are not
+        /// durable.
+        opens: u64,
+    },
 }
 
 /// Identifies the sender of a request, and carries the sequence number that makes retries idempotent.
@@ -397,6 +414,9 @@ impl fmt::Display for Command {
                     write!(f, "observe failover={failover} node={node} placed={orphans}")
                 }
                 ObservationKind::Admitted => write!(f, "observe failover={failover} node={node} admitted"),
+                ObservationKind::NeverDurable { opens } => {
+                    write!(f, "observe failover={failover} node={node} never-durable={opens}")
+                }
             },
             Self::ComputeDigest => f.write_str("compute-digest"),
             Self::ChangeDatabases(change) => write!(f, "{change}"),
@@ -408,6 +428,8 @@ impl fmt::Display for Command {
             Self::Canary => f.write_str("canary"),
             Self::DrainNode { node } => write!(f, "drain-node {node}"),
             Self::UndrainNode { node } => write!(f, "undrain-node {node}"),
+            Self::StopNode { node } => write!(f, "stop-node {node}"),
+            Self::StartNode { node } => write!(f, "start-node {node}"),
             Self::ReportHook(report) => write!(f, "report-hook {report}"),
             Self::SetAddressList(list) => write!(f, "set-address-list revision={}", list.revision),
             Self::MoveAddress { address, from, to } => {

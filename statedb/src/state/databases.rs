@@ -301,7 +301,9 @@ impl State {
     #[must_use]
     pub fn is_drained_from_databases(&self, node: NodeId) -> bool {
         self.node(node).is_some_and(|node| {
-            node.drained_at.is_some() && !node.is_unhealthy && node.arbiter == Arbiter::SmbCluster
+            node.drained_at.is_some()
+                && node.drain_cause != super::DrainCause::Unhealthy
+                && node.arbiter == Arbiter::SmbCluster
         })
     }
 

@@ -6,6 +6,18 @@
 
 use crate::state::{EventKind, NodeId, Outcome, Owner, Rejection, State, StorageState};
 
+/// Why a node is drained. The cause determines who may end the drain besides an operator.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DrainCause {
+    /// An operator has asked for it. Only such a drain is maintenance.
+    #[default]
+    Operator,
+    /// Remediation has found the node unhealthy, and ends the drain when the node has recovered.
+    Unhealthy,
+    /// The node was stopped, and ends the drain when it starts again.
+    Stop,
+}
+
 impl State {
     /// Whether a node is drained.
     #[must_use]
@@ -20,10 +32,9 @@ impl State {
         self.nodes.values().any(|node| node.can_serve() && node.drained_at.is_none())
     }
 
-    /// Drains the node `id`. If the node was already drained automatically, the drain is from now on treated
-    /// as one that an operator requested. Refused if all other nodes are drained, because no node would be
-    /// left for the clients.
-    pub(super) fn drain_node(&mut self, id: NodeId) -> Result<Outcome, Rejection> {
+    /// Drains the node `id`. If it is drained already, only the cause changes. Refused if all other nodes are
+    /// drained, because no node would be left for the clients.
+    pub(super) fn drain_node(&mut self, id: NodeId, cause: DrainCause) -> Result<Outcome, Rejection> {
         let drained_at = self.applied().map(|log_id| log_id.index);
         if !self.is_drained(id) {
             let others = || self.nodes.iter().filter(|(other, _)| **other != id);
@@ -35,7 +46,7 @@ impl State {
             let owner = self.set_drained(id, drained_at)?;
             self.emit(Some(owner).filter(|owner| self.is_up(*owner)), EventKind::NodeDrained { owner });
         }
-        self.mark_unhealthy(id, false)?;
+        self.set_drain_cause(id, cause)?;
         self.end_step_in_force(id);
         Ok(Outcome::Updated)
     }
@@ -57,24 +68,24 @@ impl State {
 
     /// Drains a node because it is unhealthy. The caller has checked that the node is not drained yet.
     pub(super) fn drain_unhealthy(&mut self, id: NodeId) -> Result<(), Rejection> {
-        self.drain_node(id)?;
-        let owner = self.mark_unhealthy(id, true)?;
+        self.drain_node(id, DrainCause::Unhealthy)?;
+        let owner = self.set_drain_cause(id, DrainCause::Unhealthy)?;
         self.emit(None, EventKind::NodeUnhealthy { owner });
         Ok(())
     }
 
-    /// Ends the drain of an unhealthy node. A drain that an operator has requested stays.
-    pub(super) fn undrain_unhealthy(&mut self, id: NodeId) -> Result<(), Rejection> {
-        if self.node(id).is_some_and(|node| node.is_unhealthy) {
-            self.undrain_node(id)?;
+    /// Ends a drain if it has this cause.
+    pub(super) fn end_drain(&mut self, id: NodeId, cause: DrainCause) -> Result<Outcome, Rejection> {
+        match self.node(id).is_some_and(|node| node.is_drained_for(cause)) {
+            true => self.undrain_node(id),
+            false => Ok(Outcome::Updated),
         }
-        Ok(())
     }
 
-    /// Records whether the node is drained because it is unhealthy. Returns the node's newest incarnation.
-    fn mark_unhealthy(&mut self, id: NodeId, is_unhealthy: bool) -> Result<Owner, Rejection> {
+    /// Returns the node's newest incarnation.
+    fn set_drain_cause(&mut self, id: NodeId, cause: DrainCause) -> Result<Owner, Rejection> {
         let node = self.nodes.get_mut(&id).ok_or(Rejection::NodeNotFound(id))?;
-        node.is_unhealthy = is_unhealthy;
+        node.drain_cause = cause;
         Ok(Owner { node: id, incarnation: node.incarnation })
     }
 
@@ -85,7 +96,7 @@ impl State {
         // compare-and-swap of that `Release` fails.
         self.restate_attached(id, StorageState::Attached);
         self.nodes.get_mut(&id).ok_or(Rejection::NodeNotFound(id))?.drained_at = drained_at;
-        self.mark_unhealthy(id, false)
+        self.set_drain_cause(id, DrainCause::default())
     }
 
     /// Returns an error if the node is drained.

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use derive_more::Display;
 
 use crate::state::{
-    Arbiter, DurableFileId, EventKind, FenceTarget, Incarnation, Instance, NodeId, Origin, Outcome, Owner,
-    Rejection, Remediation, State, StorageClient, StorageState, Timestamp,
+    Arbiter, DrainCause, DurableFileId, EventKind, FenceTarget, Incarnation, Instance, NodeId, Origin,
+    Outcome, Owner, Rejection, Remediation, State, StorageClient, StorageState, Timestamp,
 };
 
 /// How many nodes may ever register. A cluster has at most eight, but the ids of removed machines stay known.
@@ -63,9 +63,8 @@ pub struct Node {
     pub responses: BTreeMap<u64, Outcome>,
     /// The log index of the `DrainNode` command. `None` if the node is not drained.
     pub drained_at: Option<u64>,
-    /// Whether the node was drained automatically, by remediation, because it is unhealthy. Remediation may
-    /// undrain the node in that case, but not if an operator drained it.
-    pub is_unhealthy: bool,
+    /// Why the node is drained. It has the default value while the node is not drained.
+    pub drain_cause: DrainCause,
     /// The state of the node's access to the storage. `None` if the storage needs no fence.
     pub storage: Option<StorageClient>,
     /// The machine and the storage sessions that would be cut off from the storage if this node were fenced.
@@ -79,6 +78,12 @@ pub struct Node {
 }
 
 impl Node {
+    /// Whether the node is drained, and for this cause.
+    #[must_use]
+    pub fn is_drained_for(&self, cause: DrainCause) -> bool {
+        self.drained_at.is_some() && self.drain_cause == cause
+    }
+
     fn first(instance: Instance, arbiter: Arbiter, registered_at: u64) -> Self {
         Self {
             incarnation: Incarnation(1),
@@ -91,7 +96,7 @@ impl Node {
             first_outstanding: 0,
             responses: BTreeMap::new(),
             drained_at: None,
-            is_unhealthy: false,
+            drain_cause: DrainCause::default(),
             storage: None,
             fence_target: None,
             clients_wait: false,
@@ -113,7 +118,7 @@ impl Node {
             // The following fields describe the node itself, so they carry over to its new incarnation.
             dead_incarnations: self.dead_incarnations.clone(),
             drained_at: self.drained_at,
-            is_unhealthy: self.is_unhealthy,
+            drain_cause: self.drain_cause,
             storage: self.storage.clone(),
             fence_target: self.fence_target.clone(),
             remediation: self.remediation.clone(),

@@ -227,6 +227,15 @@ impl OpenDescription {
         }
     }
 
+    /// Whether the open has byte-range locks although its client may not cache writes. Windows and Samba
+    /// since 4.20 close such a durable open when its connection is lost.
+    #[must_use]
+    pub fn locks_without_write_caching(&self) -> bool {
+        matches!(self.durability, Durability::DurableV1 | Durability::DurableV2)
+            && !self.byte_range_locks.is_empty()
+            && !self.oplock.caching().has_write_caching()
+    }
+
     /// The lease of the open, if it has one.
     #[must_use]
     pub fn lease_id(&self) -> Option<LeaseId> {

@@ -73,7 +73,7 @@ impl State {
         }
         match step {
             Step::Drain => self.drain_unhealthy(owner.node)?,
-            Step::Restore => self.undrain_unhealthy(owner.node)?,
+            Step::Restore => _ = self.end_drain(owner.node, super::DrainCause::Unhealthy)?,
             Step::Fence => {
                 let fencing =
                     |client| StorageClient { state: StorageState::Fencing, is_only_ordered: true, ..client };

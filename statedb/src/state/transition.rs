@@ -61,6 +61,8 @@ pub enum Loss {
     Client,
     /// The open's SMB service was declared down, and the open is not an orphan yet.
     SmbService(Owner),
+    /// The open's node is drained, and the open would not outlive its connection.
+    Drain(Owner),
 }
 
 impl Transition {
@@ -77,8 +79,13 @@ impl State {
     }
 
     pub(super) fn loss_of(&self, open: &Open) -> Loss {
+        let is_kept =
+            open.description.outlives_its_connection() && !open.description.locks_without_write_caching();
         match (open.state, open.holder()) {
             (_, Some(holder)) if self.declared_down_at(open).is_some() => Loss::SmbService(holder),
+            (OpenState::Connected { owner }, _) if self.is_drained(owner.node) && !is_kept => {
+                Loss::Drain(owner)
+            }
             (OpenState::Connected { .. }, _) => Loss::Nothing,
             (OpenState::Disconnected { .. }, _) => Loss::Client,
         }

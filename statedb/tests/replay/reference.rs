@@ -65,7 +65,7 @@ impl Reference {
                 assert!(!(is_closed && self.owners.contains_key(open)), "an owned open was closed");
             }
             Command::ChangeSettings(_) => assert_eq!(*outcome, Outcome::SettingsChanged),
-            Command::DrainNode { node } => {
+            Command::DrainNode { node } | Command::StopNode { node } => {
                 let is_last =
                     matches!(outcome, Outcome::Rejected(Rejection::NodeDrained(other)) if other != node);
                 assert!(is_last || *outcome == Outcome::Updated, "{command}: {outcome}");
@@ -76,6 +76,7 @@ impl Reference {
             | Command::Barrier
             | Command::Canary
             | Command::UndrainNode { .. }
+            | Command::StartNode { .. }
             | Command::ChangeStorage { .. }
             | Command::ChangeFenceTarget(_)
             | Command::ClientsWait { .. }

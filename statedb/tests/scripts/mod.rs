@@ -285,6 +285,8 @@ impl Runner {
             }
             "expire-opens" => Command::ExpireOpens,
             "drain-node" => Command::DrainNode { node: node_id(args.next_word("the node")?)? },
+            "stop-node" => Command::StopNode { node: node_id(args.next_word("the node")?)? },
+            "start-node" => Command::StartNode { node: node_id(args.next_word("the node")?)? },
             "undrain-node" => Command::UndrainNode { node: node_id(args.next_word("the node")?)? },
             "close-open" => Command::CloseOpen { open: args.required("open", open_id)? },
             "orphan-opens" => {

@@ -23,6 +23,7 @@ use super::{
 use crate::{
     cluster::{Cluster, ClusterOptions},
     files::set_mode,
+    predictions::{Forecast, Score},
     slow_disk,
     smb_client::Client,
 };
@@ -44,30 +45,32 @@ pub struct Report {
     pub unavoidable: usize,
     /// What the programs of the other runs with an error have seen.
     pub failures: Vec<String>,
+    /// How the predictions for the handles have turned out.
+    pub predictions: Score,
 }
 
 impl Report {
     /// Whether no program has seen an avoidable error, in a run that has interrupted some.
     #[must_use]
     pub fn all_kept(&self) -> bool {
-        self.failures.is_empty() && self.interrupted > self.unavoidable
+        self.failures.is_empty() && self.predictions.wrong.is_empty() && self.interrupted > self.unavoidable
     }
 
     /// The report as JSON.
     #[must_use]
     pub fn json(&self) -> Value {
-        let Self { runs, interrupted, unavoidable, failures } = self;
-        json!({ "runs": runs, "interrupted": interrupted, "unavoidable": unavoidable, "failures": failures })
+        let Self { runs, interrupted, unavoidable, failures, predictions } = self;
+        json!({ "runs": runs, "interrupted": interrupted, "unavoidable": unavoidable, "failures": failures, "predictions": predictions.json() })
     }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { runs, interrupted, unavoidable, failures } = self;
-        failures.iter().try_for_each(|failure| writeln!(f, "{failure}"))?;
+        let Self { runs, interrupted, unavoidable, failures, predictions } = self;
+        failures.iter().chain(&predictions.wrong).try_for_each(|failure| writeln!(f, "{failure}"))?;
         let failed = failures.len();
         write!(f, "Jobs: {runs}, interrupted: {interrupted}, failed: {failed}. ")?;
-        write!(f, "With an error that no server can avoid: {unavoidable}.")
+        write!(f, "With an error that no server can avoid: {unavoidable}. {predictions}")
     }
 }
 
@@ -89,11 +92,13 @@ pub async fn run(options: ClusterOptions, clients: usize, deaths: usize, evidenc
     let workers: Vec<_> = jobs.map(connect).buffered(CONNECTING_MAX).try_collect().await?;
 
     let (report, stop) = (RefCell::new(Report::default()), CancellationToken::new());
+    let (mut forecasts, fates) = (Vec::new(), RefCell::new(Vec::new()));
     let have_run = Vec::from_iter(workers.iter().map(|_| Cell::new(false)));
     let working = try_join_all(workers.into_iter().zip(&have_run).map(async |(mut worker, has_run)| {
         while !stop.is_cancelled() {
             run_job(&mut worker).await?;
             report.borrow_mut().note(&worker, &undisturbed[&worker.job], reclaims_two);
+            fates.borrow_mut().append(&mut worker.fates);
             has_run.set(true);
             worker.clean_up()?;
             worker.begin()?;
@@ -107,6 +112,7 @@ pub async fn run(options: ClusterOptions, clients: usize, deaths: usize, evidenc
             have_run.iter().for_each(|has_run| has_run.set(false));
             wait::try_until!(have_run.iter().all(Cell::get), "a job of each client")?;
             sleep(Duration::from_millis(rand::random_range(0..1000))).await;
+            forecasts.push(Forecast::take(&cluster, &[node]).await?);
             cluster.kill(node)?;
             let (dead, next) = (node, cluster.next_file_server(node));
             current.send_replace(server(&cluster, next));
@@ -122,7 +128,8 @@ pub async fn run(options: ClusterOptions, clients: usize, deaths: usize, evidenc
         anyhow::Ok(())
     };
     let ended = tokio::try_join!(working, killing);
-    let report = report.into_inner();
+    let mut report = report.into_inner();
+    report.predictions.add(&forecasts, fates.into_inner());
     if ended.is_err() || !report.all_kept() {
         cluster.keep_logs(evidence)?;
     }

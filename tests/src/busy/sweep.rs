@@ -22,6 +22,7 @@ use super::{
 use crate::{
     cluster::{Cluster, ClusterOptions},
     files::set_mode,
+    predictions::{Forecast, Score},
     preload::Preload,
     smb_client::{Client, Credentials},
 };
@@ -95,6 +96,7 @@ struct Stage {
     reclaims_two: bool,
     /// The directory and the library of `hang.c`.
     hangs: (TempDir, Preload),
+    predictions: Score,
 }
 
 /// A cluster with Holdfast, and the results with which its cases are compared.
@@ -146,6 +148,8 @@ impl Sweep {
                 }
             }
         }
+        eprintln!("{}", self.stage.predictions);
+        worse.append(&mut self.stage.predictions.wrong);
         Ok(worse)
     }
 
@@ -192,7 +196,14 @@ impl Stage {
         let cluster = Cluster::start(options.with_preload(&library)).await?;
         let reclaims_two = cluster.site().tools().reclaims_beside_other_opens();
         let server = watch::Sender::new(server(&cluster, 0));
-        Ok(Self { cluster, node: 0, server, reclaims_two, hangs: (directory, library) })
+        Ok(Self {
+            cluster,
+            node: 0,
+            server,
+            reclaims_two,
+            hangs: (directory, library),
+            predictions: Score::default(),
+        })
     }
 
     fn client(&self, credentials: Credentials) -> Client {
@@ -281,6 +292,10 @@ impl Stage {
     /// Injects a fault, lets the workers reconnect, and makes the cluster whole again.
     async fn inject(&mut self, fault: Fault, workers: &mut [Worker], have_sent: bool) -> Result<()> {
         let (cluster, node) = (&mut self.cluster, self.node);
+        let mut forecasts = Vec::new();
+        if cluster.has_holdfast() && fault != Fault::Reconnect {
+            forecasts.push(Forecast::take(cluster, &[node]).await?);
+        }
         match fault {
             Fault::Reconnect => {}
             Fault::Drain => cluster.drain(node).await?,
@@ -313,6 +328,7 @@ impl Stage {
             worker.work_until(worker.next + usize::from(have_sent)).await
         })
         .await?;
+        self.predictions.add(&forecasts, workers.iter_mut().flat_map(|worker| worker.fates.drain(..)));
         if fault == Fault::Drain {
             cluster.undrain(node).await?;
         }

@@ -1,6 +1,13 @@
 //! A client machine that carries out one job, and notes what its program sees.
 
-use std::{collections::BTreeMap, fs, net::SocketAddr, path::PathBuf, time::Duration};
+use std::{
+    cell::Cell,
+    collections::BTreeMap,
+    fs,
+    net::SocketAddr,
+    path::PathBuf,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result};
 use tokio::sync::watch;
@@ -10,6 +17,7 @@ use super::job::{FILES, Handle, Job, RANGES, Step, Use};
 use crate::{
     cluster::Cluster,
     files::set_mode,
+    predictions::Fate,
     samba::SambaSite,
     smb_client::{
         AccessMask, Break, Client, CreateDisposition, CreateOptions, CreateRequest, LockElement,
@@ -85,6 +93,10 @@ pub(super) struct Worker {
     pub(super) seen: Seen,
     /// The steps during which the connection was lost.
     pub(super) interrupted_at: Vec<usize>,
+    /// When the last request ended. `None` if the client has not taken note of its response.
+    used_at: Cell<Option<Instant>>,
+    /// The results of the reclaims whose predictions have not been judged yet.
+    pub(super) fates: Vec<Fate>,
 }
 
 impl Worker {
@@ -110,6 +122,8 @@ impl Worker {
             handles: BTreeMap::new(),
             seen: Seen::new(),
             interrupted_at: Vec::new(),
+            used_at: Cell::default(),
+            fates: Vec::new(),
         };
         worker.begin()?;
         Ok(worker)
@@ -159,6 +173,7 @@ impl Worker {
             }
             self.seen.insert(format!("step {:02}", self.next), seen);
             (self.next, self.is_replay) = (self.next + 1, false);
+            self.used_at.set(Some(Instant::now()));
         }
         Ok(())
     }
@@ -178,6 +193,7 @@ impl Worker {
     /// Sends the next step, without taking note of its result. Returns what the program would see, and a new
     /// handle.
     pub(super) async fn send(&self) -> Result<(String, Option<Opened>), SmbError> {
+        self.used_at.set(None);
         let tree = match self.job.is_on_windows() {
             true => self.tree().with_sequence(self.channel_sequence, self.is_replay),
             false => self.tree().clone(),
@@ -244,12 +260,21 @@ impl Worker {
         self.link = Link::open(&self.client, &current(&self.server), self.tree().session().id()).await?;
         for handle in Vec::from_iter(self.handles.keys().copied()) {
             let Held { open, path } = &self.handles[handle];
-            match self.tree().create(CreateRequest { path: path.clone(), ..open.reconnect_request() }).await {
+            let result =
+                self.tree().create(CreateRequest { path: path.clone(), ..open.reconnect_request() }).await;
+            match &result {
+                Ok(_) | Err(SmbError::Refused { .. }) => {
+                    self.fates.push(Fate::of(open, self.used_at.get(), result.is_ok()))
+                }
+                Err(_) => self.used_at.set(None),
+            }
+            match result {
                 Ok(open) => drop(self.handles.insert(handle, Held { path: open.path().to_owned(), open })),
                 Err(SmbError::Refused { .. }) => drop(self.handles.remove(handle)),
                 Err(error) => return Err(error),
             }
         }
+        self.used_at.update(|used_at| used_at.map(|_| Instant::now()));
         Ok(())
     }
 
@@ -287,6 +312,7 @@ impl Worker {
     /// Closes the handles that the job has left open, and notes the files on the disk.
     pub(super) async fn finish(&mut self) -> Result<()> {
         while let Some(entry) = self.handles.first_entry() {
+            self.used_at.set(None);
             match entry.get().open.close().await {
                 Err(SmbError::Disconnected { .. }) => self.reconnect(false).await?,
                 _ => drop(entry.remove()),

@@ -12,6 +12,7 @@ use super::{
     shared_state::{Connected, Interrupted, SharedState, answer},
     storage::{Changes, Unsynced},
 };
+use crate::predictions::Fate;
 use crate::smb_client::{
     AccessMask, CreateAction, CreateOptions, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened,
     OplockLevel,
@@ -156,6 +157,8 @@ pub(super) struct Handle {
     /// node's response.
     node: usize,
     confirmed: Instant,
+    /// When the last request for this open ended.
+    used_at: Instant,
 }
 
 /// The result of an attempt to reclaim an open.
@@ -205,6 +208,7 @@ impl Handle {
             doubt: None,
             node: connected.node,
             confirmed: Instant::now(),
+            used_at: Instant::now(),
         }
     }
 
@@ -227,7 +231,14 @@ impl Handle {
     ) -> Result<Claim, Interrupted> {
         let node = self.node;
         let confirmed = self.confirmed;
-        let claim = self.send_claim(shared, connected, lost_at).await?;
+        let (open, was_in_doubt) = (self.open.clone(), self.doubt.is_some());
+        let claim = self.send_claim(shared, connected, lost_at).await;
+        let used_at = mem::replace(&mut self.used_at, Instant::now());
+        let claim = claim?;
+        let opened = shared.shared_files_opened.lock().expect("no holder panics").get(&self.path).copied();
+        let used_at = opened.max(Some(used_at)).filter(|_| !was_in_doubt);
+        let fate = Fate::of(&open, used_at, self.confirmed != confirmed);
+        shared.oracle.fates.lock().expect("no holder panics").push(fate);
         match &claim {
             Claim::Held => shared.oracle.reclaimed(node, confirmed),
             Claim::Excused(excuse) => shared.oracle.excused(node, confirmed, *excuse),
@@ -359,6 +370,7 @@ impl Handle {
             ask!("lock", self.open.lock(&[LOCK]));
             self.doubt = None;
         }
+        self.used_at = Instant::now();
         Ok(Ok(()))
     }
 
@@ -462,7 +474,7 @@ impl Handle {
             Ok(Err(err)) => return Ok(Err(format!("{} ({}): {what}: {err}", self.path, self.kind))),
             Ok(Ok(())) => {}
         }
-        self.doubt = None;
+        (self.doubt, self.used_at) = (None, Instant::now());
         if is_change {
             self.changes.acknowledged();
             shared.oracle.count(|account| account.changes += 1);

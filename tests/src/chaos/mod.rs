@@ -66,6 +66,7 @@ use self::{
 use crate::{
     cluster::{Cluster, ClusterOptions, Clustering, Release, node_id},
     cluster_fs::FsKind,
+    predictions::Forecast,
     samba::{DurabilityMode, SHARE},
     smb_client::{Client, CreateRequest, Session},
     volume::FileSystem,
@@ -193,6 +194,8 @@ struct Chaos {
     shares: Vec<String>,
     options: Options,
     started: Instant,
+    /// One for each fault of this round.
+    forecasts: Vec<Forecast>,
 }
 
 impl Drop for Chaos {
@@ -272,7 +275,16 @@ impl Chaos {
         let database = Arc::new(shared_database::Database::new(cluster.len()));
         let user = |node| tokio::spawn(Arc::clone(&database).run(node, Arc::clone(&shared)));
         let clients = clients.chain((0..cluster.len()).filter(|_| are_all_active).map(user)).collect();
-        Ok(Self { clients, run_dirs, cluster, shared, shares, options, started: Instant::now() })
+        Ok(Self {
+            clients,
+            run_dirs,
+            cluster,
+            shared,
+            shares,
+            options,
+            started: Instant::now(),
+            forecasts: Vec::new(),
+        })
     }
 
     fn say(&self, what: impl AsRef<str>) {
@@ -325,6 +337,7 @@ impl Chaos {
             victims
         };
         self.check().await?;
+        self.shared.oracle.judge_predictions(&std::mem::take(&mut self.forecasts));
         self.repair(round, &victims).await?;
         self.shared.set_phase(Phase::Work);
         Ok(())
@@ -590,8 +603,24 @@ impl Chaos {
         self.shared.set_homes(if together { homes.collect() } else { Vec::new() });
     }
 
-    /// Injects one fault. Returns its time and the clients that have to reconnect.
+    /// Injects one fault, and notes what was predicted for it. Returns its time and the clients that have to
+    /// reconnect.
     async fn inject(&mut self, round: Round, victims: &[usize]) -> Result<(Instant, Vec<usize>)> {
+        if !self.options.cluster.protected {
+            return self.cause(round, victims).await;
+        }
+        let mut forecast = Forecast::take(&self.cluster, victims).await?;
+        let injected = self.cause(round, victims).await?;
+        match round.fault {
+            Fault::Node | Fault::Leader | Fault::PowerCut => forecast.confirm(&self.cluster, victims).await,
+            Fault::Drain => forecast.expect_sync(),
+            _ => {}
+        }
+        self.forecasts.push(forecast);
+        Ok(injected)
+    }
+
+    async fn cause(&mut self, round: Round, victims: &[usize]) -> Result<(Instant, Vec<usize>)> {
         let shared = Arc::clone(&self.shared);
         let _unmounted = match round.fault {
             Fault::PowerCut => Some(shared.mounted.write().await),

@@ -23,6 +23,7 @@ use super::{
     storage::Changes,
 };
 use crate::{
+    predictions::{Fate, Forecast, Score},
     samba::DurabilityMode,
     smb_client::{NtStatus, SmbError},
 };
@@ -93,6 +94,8 @@ pub enum ViolationKind {
     /// `holdfast status` said that the cluster could survive one more node failure, but the failover did not
     /// work when a node was killed.
     FalseGreen,
+    /// A handle did not meet the fate that `holdfast handles` had predicted for it.
+    WrongPrediction,
     /// A node reported itself as unhealthy although nothing was wrong with it.
     FalseAlarm,
 }
@@ -141,6 +144,8 @@ pub(super) struct Oracle {
     started: Instant,
     next_id: AtomicU64,
     account: Mutex<Account>,
+    /// The results of the reclaims whose predictions have not been judged yet.
+    pub(super) fates: Mutex<Vec<Fate>>,
 }
 
 /// Everything that is recorded during a chaos run: counters, results for each fault, and violations.
@@ -165,6 +170,7 @@ pub(super) struct Account {
     /// the cluster could survive a node failure in spite of a gray fault (a fault that heartbeats do not
     /// reveal).
     pub(super) verdicts_tested: u64,
+    pub(super) predictions: Score,
     /// The results for each kind of fault. The key `None` counts connections that were lost without a fault.
     pub(super) tallies: BTreeMap<Option<Fault>, Tally>,
     pub(super) breaches: BTreeMap<ViolationKind, u64>,
@@ -175,7 +181,12 @@ pub(super) struct Account {
 
 impl Oracle {
     pub(super) fn new() -> Self {
-        Self { started: Instant::now(), next_id: AtomicU64::new(1), account: Mutex::default() }
+        Self {
+            started: Instant::now(),
+            next_id: AtomicU64::new(1),
+            account: Mutex::default(),
+            fates: Mutex::default(),
+        }
     }
 
     /// Allocates a number for a new open, and returns it together with an empty history.
@@ -229,6 +240,17 @@ impl Oracle {
                 account.violations.push(Violation { round: account.round, breach, what, history });
             }
         });
+    }
+
+    /// Compares the results of the reclaims so far with what was predicted for them.
+    pub(super) fn judge_predictions(&self, forecasts: &[Forecast]) {
+        let fates = std::mem::take(&mut *self.fates.lock().expect("no holder panics"));
+        let wrong = self.count(|Account { predictions, .. }| {
+            let known = predictions.wrong.len();
+            predictions.add(forecasts, fates);
+            predictions.wrong[known..].to_vec()
+        });
+        wrong.into_iter().for_each(|what| self.violation(ViolationKind::WrongPrediction, what, None));
     }
 
     /// Counts a successful reclaim under the fault that disconnected the open. To identify that fault, it

@@ -41,6 +41,11 @@ impl Report {
         self.account.verdicts_tested
     }
 
+    /// How the predictions for the handles have turned out.
+    pub fn predictions(&self) -> &crate::predictions::Score {
+        &self.account.predictions
+    }
+
     /// The number of reclaims in relaxed shares that were rightly refused because the open had unsynced
     /// changes.
     fn refused_as_dirty(&self) -> u64 {
@@ -98,6 +103,7 @@ impl Report {
             "regranted_leases_checked": account.lease_checks,
             "left_to_expire": account.expiries,
             "verdicts_tested": account.verdicts_tested,
+            "predictions": account.predictions.json(),
             "broken": breaches,
             "deaths": deaths,
             "violations": account.violations.iter().map(|violation| json!({
@@ -169,7 +175,7 @@ impl fmt::Display for Report {
         ] {
             writeln!(f, "    {what:<26} {count:>10}")?;
         }
-        writeln!(f)?;
+        writeln!(f, "\n{}\n", account.predictions)?;
         for &breach in ViolationKind::value_variants() {
             writeln!(f, "    {breach:<26} {:>10}", account.breached(breach))?;
         }

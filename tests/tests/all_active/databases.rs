@@ -66,7 +66,8 @@ async fn an_active_passive_pair_shares_its_users_and_keeps_them_without_a_quorum
     let mut cluster = start_cluster().await;
     let mut owner = ConnectedClient::connect(&cluster, 0).await;
     let open = owner.open("file").await;
-    assert_eq!(cluster.wait_for_protection(0).await.unwrap().shares.len(), 1, "the share has a serving node");
+    let shares = cluster.wait_for_protection(0).await.unwrap().shares;
+    assert_eq!(shares.iter().filter_map(|share| share.owner).count(), 1, "the share has a serving node");
 
     cluster.kill(0).unwrap();
 

@@ -111,7 +111,7 @@ fn the_guide_leads_from_a_running_ctdb_and_back() {
         files1.run(
             "holdfast nodes undrain files2; mkdir meanwhile; net conf addshare meanwhile $PWD/meanwhile",
         );
-        files1.until_status_is(&[0, 1], &["Every durable handle is protected"]);
+        files1.until_status_is(&[0, 1], &["Protected: "]);
         update_samba("With clusterd", &machines);
 
         let client = with_password("meanwhile");

@@ -153,8 +153,8 @@ async fn status_and_samba_check_name_a_share_without_write_through() {
         let is_shown = async || {
             let status = scene.cluster.holdfast(0, &["status"]).output().unwrap().stdout;
             String::from_utf8_lossy(&status).contains(match mode {
-                Mode::Relaxed => "except while they are new or dirty, in shares without write-through (share",
-                _ => "Every durable handle is protected",
+                Mode::Relaxed => "except new or dirty handles in shares without write-through (share",
+                _ => "Protected: ",
             })
         };
         wait::until!(is_shown().await, "the headline");

@@ -5,6 +5,7 @@
 use std::{env, net::IpAddr, sync::Arc};
 
 use harness::{cluster::Clustering, cluster_fs::FsKind, machines::Machine};
+use proto::pb::ops::v1::Condition;
 
 use crate::moved_addresses::{FaithfulClient, LOG_CLIENTS, at_all_addresses, connect, until_known};
 use crate::prelude::*;
@@ -202,7 +203,10 @@ async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4
     };
     let within = if status.is_protected { NOTICED_WITHIN } else { WATCHED_FOR };
     let works = matches!(timeout(within, failover).await, Ok(Some(_))) && !flags.contains("strict");
-    let is_right = status.is_protected == works && (works || (named != "-" && is_named(&status)));
+    let is_right = match flags.contains("untried") {
+        true => works && status.condition() == Condition::Unverified && is_named(&status),
+        false => status.is_protected == works && (works || (named != "-" && is_named(&status))),
+    };
     eprintln!(
         "{} {name}: works={works} {} {:?}",
         if is_right { "right" } else { "WRONG" },

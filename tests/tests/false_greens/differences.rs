@@ -21,7 +21,7 @@ async fn another_sid_or_share_is_found_while_the_cluster_runs() {
     let mut cluster = Cluster::start(separate()).await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();
     let (text, _) = doctor(&cluster, 0);
-    assert!(text.contains("Every durable handle is protected") && !text.contains("PROBLEM  shim"), "{text}");
+    assert!(text.contains("Protected: ") && !text.contains("PROBLEM  shim"), "{text}");
 
     cluster.smbd(1).configure("[share]\nread only = yes\n[more]\npath = /tmp\n").unwrap();
     let net = cluster.site().tools().program("net").unwrap();

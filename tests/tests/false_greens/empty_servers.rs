@@ -106,7 +106,10 @@ async fn a_share_from_a_users_include_is_protected_only_if_the_other_nodes_have_
     until_unprotected(&mut cluster, &[NOT_OFFERED]).await;
 
     let section = fs::read_to_string(&included[0]).unwrap();
-    let misplaced = format!("{section}path = {}\n", make_dir(&cluster.site().dir().join("other")).display());
+    // An empty directory might be the mount point of a standby.
+    let other = make_dir(&cluster.site().dir().join("other"));
+    fs::write(other.join("unrelated"), "").unwrap();
+    let misplaced = format!("{section}path = {}\n", other.display());
     included[1..].iter().for_each(|file| fs::write(file, &misplaced).unwrap());
     until_unprotected(&mut cluster, &["of share project: the share is not at"]).await;
 

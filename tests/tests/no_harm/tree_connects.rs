@@ -5,6 +5,7 @@ use std::{os::unix::fs::symlink, process::Command};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use harness::storage::private_mounts;
+use proto::pb::ops::v1::Standing;
 
 use super::budgets::{bytes_on_disk, two_users};
 use crate::prelude::*;
@@ -272,7 +273,12 @@ async fn serve_beside_a_slow_testparm(options: ClusterOptions) {
     cluster.kill(0).unwrap();
     cluster.start_node(0).await.unwrap();
     let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
-    assert!(cluster.status(0).await.unwrap().nodes[0].steps.iter().any(|step| step.result == "unverified"));
+    assert!(
+        cluster.status(0).await.unwrap().nodes[0]
+            .obligations
+            .iter()
+            .any(|cell| cell.standing() != Standing::Proved)
+    );
     open_durable(&share, "file").await;
 
     wait::let_pass("more than the limit for a quick testparm", Duration::from_secs(11)).await;

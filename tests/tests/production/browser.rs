@@ -20,7 +20,7 @@ const START: &str = r#"exec chromium --headless --no-sandbox --disable-gpu --dis
     --no-proxy-server --window-size=1320,1400 --user-data-dir="$HOME" --remote-debugging-pipe 3<&1 4>&1 >&2"#;
 
 /// A browser with one tab.
-pub(super) struct Browser {
+pub(crate) struct Browser {
     socket: BufReader<UnixStream>,
     session: Option<Value>,
     _process: ProcessGroup,
@@ -28,7 +28,7 @@ pub(super) struct Browser {
 }
 
 impl Browser {
-    pub(super) async fn start() -> Self {
+    pub(crate) async fn start() -> Self {
         let home = tempfile::tempdir().unwrap();
         let (ours, theirs) = net::UnixStream::pair().unwrap();
         let mut command = Command::new("sh");
@@ -45,18 +45,18 @@ impl Browser {
         browser
     }
 
-    pub(super) async fn open(&mut self, url: &str) {
+    pub(crate) async fn open(&mut self, url: &str) {
         self.call("Page.navigate", json!({ "url": url })).await;
     }
 
     /// From now on, requests for these files get no response.
-    pub(super) async fn stall(&mut self, files: &[&str]) {
+    pub(crate) async fn stall(&mut self, files: &[&str]) {
         let patterns = Vec::from_iter(files.iter().map(|file| json!({ "urlPattern": format!("*/{file}*") })));
         self.call("Fetch.enable", json!({ "patterns": patterns })).await;
     }
 
     /// Waits until the visible text of an element has all these parts. Returns the text.
-    pub(super) async fn shows(&mut self, selector: &str, parts: &[&str]) -> String {
+    pub(crate) async fn shows(&mut self, selector: &str, parts: &[&str]) -> String {
         wait::until!(
             {
                 let text = self.with(selector, "it?.checkVisibility() ? it.innerText : ''").await;
@@ -70,7 +70,7 @@ impl Browser {
     }
 
     /// A PNG of the page, from its top to the end of an element.
-    pub(super) async fn screenshot_through(&mut self, selector: &str) -> Vec<u8> {
+    pub(crate) async fn screenshot_through(&mut self, selector: &str) -> Vec<u8> {
         let height = self.with(selector, "Math.ceil(it.getBoundingClientRect().bottom) + 16").await;
         let width = self.with("html", "it.clientWidth").await;
         let clip = json!({ "x": 0, "y": 0, "width": width, "height": height, "scale": 1 });
@@ -79,13 +79,13 @@ impl Browser {
     }
 
     /// Replaces the text of an input field.
-    pub(super) async fn enter(&mut self, selector: &str, text: &str) {
+    pub(crate) async fn enter(&mut self, selector: &str, text: &str) {
         self.with(selector, "it.focus(), it.select()").await;
         self.call("Input.insertText", json!({ "text": text })).await;
     }
 
     /// Evaluates JavaScript in which `it` is the first element that matches.
-    pub(super) async fn with(&mut self, selector: &str, script: &str) -> Value {
+    pub(crate) async fn with(&mut self, selector: &str, script: &str) -> Value {
         let expression = format!("(it => ({script}))(document.querySelector({}))", json!(selector));
         let mut result = self.call("Runtime.evaluate", json!({ "expression": expression })).await;
         assert!(result["exceptionDetails"].is_null(), "{expression}: {result}");

@@ -4,7 +4,7 @@
 //! on the machines of [`crate::booted`].
 
 mod active_directory;
-mod browser;
+pub(crate) mod browser;
 mod check_script;
 mod cluster_managers;
 mod id_mappings;

@@ -20,6 +20,7 @@ NodeUnreachable    | peer_up; node="2"; 0x30; 1x30
 Unprotected        | condition; condition="would-fail"; 1x30; 0x30 | condition; condition="no-spare"; 0x30; 1x30
 NodeNotReady       | ready;; 0x30; 1x29 0
 NoNodeServes       | serving; instance="active"; 0x30; 1x30 | serving; instance="standby"; 0x30; 0x30
+ClientsNotServed   | condition; condition="failing-over"; 1x30; 0x29 1 | has_quorum;; 1x30; 1x30
 NeedsAttention     | finding; id="share"; 1x30; 0x25 1x4
 Failover           | failovers_total; cause="silent"; 0x28 1 1; 1x30 | failovers_total; cause="drained"; 0x30; 0+1x30
 HandlesLost        | lost_opens_total;; 0x28 1 1; 1x30 | failover_opens_total; result="expired"; 0x30; 0+1x30

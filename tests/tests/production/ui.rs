@@ -54,7 +54,7 @@ async fn take_picture(machines: &[Arc<Machine>]) {
     let page = Page::open(&cluster, 2);
     let mut browser = Browser::start().await;
     browser.open(&page.url()).await;
-    browser.shows("#verdict", &["Every durable handle is protected", "3 handles"]).await;
+    browser.shows("#verdict", &["Protected: ", "3 handles"]).await;
     browser.shows(NEWEST, &["3 reclaimed"]).await;
     let picture = browser.screenshot_through("#failovers").await;
     assert!(picture.starts_with(b"\x89PNG"));
@@ -82,7 +82,7 @@ async fn follow(machines: &[Arc<Machine>]) {
     // The control: a healthy cluster.
     let page = Page::open(&cluster, 2);
     browser.open(&page.url()).await;
-    browser.shows("#verdict", &["Every durable handle is protected", "2 handles"]).await;
+    browser.shows("#verdict", &["Protected: ", "2 handles"]).await;
     browser.shows("#failovers", &["no failover"]).await;
     browser.shows("#graph-lost", &["peak 0"]).await;
     browser.shows(&row(0), &[&address]).await;
@@ -128,7 +128,12 @@ async fn follow(machines: &[Arc<Machine>]) {
     cluster.drain(1).await.unwrap();
     session.ended().await;
     // Wait for the drain before reconnecting. On a busy machine, the tree connect could otherwise time out.
-    cluster.wait_until("the release of the share", 0, |status| status.shares.is_empty()).await.unwrap();
+    cluster
+        .wait_until("the release of the share", 0, |status| {
+            status.shares.iter().all(|share| share.owner.is_none())
+        })
+        .await
+        .unwrap();
     let _share = reclaim_at(&cluster, &client, 0, [&kept]).await;
     let drain = browser.shows(NEWEST, &[&format!("{second} was drained"), "1 reclaimed", "was back"]).await;
     assert!(!["Infinity", "NaN", "detected"].iter().any(|wrong| drain.contains(wrong)), "{drain}");
@@ -143,7 +148,7 @@ fn the_page_names_a_missing_clusterd() {
         let mut cluster = Cluster::start(all_active().on(machines)).await.unwrap();
         let page = Page::open(&cluster, 2);
         browser.open(&page.url()).await;
-        browser.shows("#verdict", &["Every durable handle is protected"]).await;
+        browser.shows("#verdict", &["Protected: "]).await;
         browser.shows(&row(0), &["member"]).await;
 
         cluster.kill_clusterd(0);

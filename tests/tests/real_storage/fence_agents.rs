@@ -6,6 +6,8 @@ use proto::pb::ops::v1::FailoversRequest;
 use tempfile::TempDir;
 
 use super::*;
+use crate::command_line::Page;
+use crate::production::browser::Browser;
 
 struct Switches {
     dir: TempDir,
@@ -81,6 +83,30 @@ fn each_node_tries_a_fence_that_fails_and_no_handle_expires_until_it_is_confirme
         assert!(cluster.holdfast(1, &["nodes", "confirm-fence", "1"]).status().unwrap().success());
         fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
         reclaim(files.share(), &short).await.unwrap();
+    });
+}
+
+#[test(Samba, Packages(&["fence-agents", "chromium", "fonts-liberation"]), Networks, Manual)]
+fn the_page_says_who_waits_for_a_fence() {
+    in_network(async {
+        let mut browser = Browser::start().await;
+        let (switches, Logged(cluster)) = &mut Switches::with_cluster(120_000).await;
+        let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+        let page = Page::open(cluster, 2);
+        browser.open(&page.url()).await;
+        browser.shows("#verdict", &["Protected: 10 of 10 open files"]).await;
+        browser.shows("#obligations", &["fence", "proved"]).await;
+
+        switches.set_agent(0, "false");
+        cluster.kill(0).unwrap();
+        browser.shows("#verdict", &["FAILING OVER: the clients of node 1", "for its storage fence"]).await;
+        browser.shows("#shares", &["failing-over"]).await;
+        browser.shows("#failovers", &["10 handles: 10 held for the storage fence", "Outage: "]).await;
+
+        cluster.run(1, &["nodes", "confirm-fence", "1"]).await.unwrap();
+        fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
+        browser.shows("#verdict", &["without a spare"]).await;
+        browser.shows("#failovers", &["10 reclaimed"]).await;
     });
 }
 

@@ -135,11 +135,7 @@ impl<'a> Guests<'a> {
         on_both(
             "systemctl enable --now holdfast; until holdfast ready; do sleep 3; done; systemctl start smbd",
         );
-        self.until_status(if kind == "drbd" {
-            ONLY_A_DRILL_IS_MISSING
-        } else {
-            "Every durable handle is protected"
-        });
+        self.until_status(if kind == "drbd" { ONLY_A_DRILL_IS_MISSING } else { "Protected: " });
     }
 
     /// Runs a command on the voter, and returns its output. It also pauses, so that polling leaves processor
@@ -279,7 +275,7 @@ fn the_kernels_client_of_cephfs_is_fenced_and_systemd_mounts_it_again() {
         guests.fail_over(0, |guests| drop(guests.sh("ip link set files1 nomaster"))).await;
         assert!(guests.holdfast("failovers show").contains("is fenced at the storage"));
         guests.sh("ip link set files1 master bridge");
-        guests.until_status("Every durable handle is protected");
+        guests.until_status("Protected: ");
         guests.fail_over(1, |guests| guests.processes[1].kill().unwrap()).await;
     });
 }

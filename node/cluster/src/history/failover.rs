@@ -46,7 +46,7 @@ impl OpenResult {
             }
             TransitionKind::Reclaimed { .. } => Self::Reclaimed,
             TransitionKind::Closed { reason: Some(reason), .. } if reason.is_refusal() => Self::Refused,
-            TransitionKind::Closed { loss: Loss::SmbService(_), .. } => Self::NotDurable,
+            TransitionKind::Closed { loss: Loss::SmbService(_) | Loss::Drain(_), .. } => Self::NotDurable,
             TransitionKind::Closed { reason: Some(CloseReason::Expired), .. } => Self::Expired,
             TransitionKind::Closed { .. } => Self::Purged,
         })
@@ -90,7 +90,8 @@ pub(super) fn summary(failover: &Failover) -> Failover {
     // value does not reflect the real order of events, so sort them as if they were an earlier kind.
     let rank = |kind| match kind {
         StepKind::Drained | StepKind::QuorumLost | StepKind::QuorumRestored => StepKind::Unspecified,
-        StepKind::StorageReleased
+        StepKind::Disconnected
+        | StepKind::StorageReleased
         | StepKind::FenceBegun
         | StepKind::StorageFenced
         | StepKind::FenceFailed => StepKind::DeclaredDown,
@@ -134,16 +135,22 @@ pub(super) fn note_transition(
         Some(OpenResult::NotDurable) => &mut failover.not_durable,
     };
     *count = count.saturating_add(1);
+    let is_disconnect = matches!(
+        transition.kind,
+        TransitionKind::Disconnected { .. } | TransitionKind::Closed { loss: Loss::Drain(_), .. }
+    );
+    if is_disconnect && failover.steps.iter().all(|step| step.kind() != StepKind::Disconnected) {
+        note_step(failover, StepKind::Disconnected, unix_ms, None, 0);
+    }
     match transition.kind {
         TransitionKind::Orphaned { .. }
         | TransitionKind::Disconnected { .. }
         | TransitionKind::ClaimedAhead
-        | TransitionKind::Claimed
-        | TransitionKind::Closed { loss: Loss::SmbService(_), reason: None } => {
+        | TransitionKind::Claimed => {
             note_step(failover, StepKind::Orphaned, unix_ms, None, opens_of(failover));
             return result;
         }
-        TransitionKind::Closed { loss: Loss::SmbService(_), .. } => {
+        TransitionKind::Closed { loss: Loss::SmbService(_) | Loss::Drain(_), .. } => {
             note_step(failover, StepKind::Orphaned, unix_ms, None, opens_of(failover));
         }
         TransitionKind::Reclaimed { by, left } => {

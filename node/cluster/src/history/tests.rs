@@ -125,7 +125,7 @@ fn a_failover_is_known_from_the_last_sign_of_life_to_the_last_handle() {
     node.note(3, 70_000, EXPIRED);
     let opens = node.failover(7).opens;
     let ends: Vec<_> = opens.iter().map(|open| (open.durable_file_id, open.margin_ms)).collect();
-    assert_eq!(ends, [(3, None), (2, Some(57_000)), (1, Some(59_000))]);
+    assert_eq!(ends, [(3, None), (4, None), (2, Some(57_000)), (1, Some(59_000))]);
     let reason = |open| node.history.loss_of(DurableFileId(open)).map(FailoverOpen::reason);
     assert_eq!([2, 3].map(reason), [None, Some(events::CloseReason::Expired)]);
     assert_eq!(node.history.waiting, Rows::default());

@@ -618,8 +618,6 @@ fn merge_keys(own: &str, theirs: &str) -> String {
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
-    use proto::pb::ops::v1::{Cost, Finding};
-
     use super::*;
     use crate::net::tls::Tls;
 
@@ -714,13 +712,13 @@ mod tests {
     #[test]
     fn a_failing_renewal_is_a_note_for_months_and_then_a_warning() {
         for (left, expected) in
-            [(245, None), (242, Some(Cost::Nothing)), (46, Some(Cost::Nothing)), (44, Some(Cost::Attention))]
+            [(245, None), (242, Some("advice")), (46, Some("advice")), (44, Some("certificate"))]
         {
             let dir = tempfile::tempdir().expect("a directory");
             let (_, tls) = aged(dir.path(), left);
             tls.renewal_failure.set(tls.serial_to_renew().map(|_| "why".to_owned()));
             let found = tls.findings().pop();
-            assert_eq!(found.as_ref().map(Finding::cost), expected, "{left}");
+            assert_eq!(found.as_ref().map(|found| &*found.id), expected, "{left}");
             let end = format!("expires in {} days; why; renew it with `holdfast pki renew`", left - 1);
             assert!(found.iter().all(|found| found.text.ends_with(&end)), "{found:?}");
         }

@@ -29,9 +29,9 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, ensure};
 use parking_lot::Mutex;
-use proto::pb::ops::v1::{Cost, Finding};
+use proto::pb::ops::v1::Finding;
 use support::error_chain::chain;
-use support::health_warning::{HealthWarning, finding};
+use support::health_warning::{HealthWarning, Topic};
 use support::tasks;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
@@ -229,18 +229,18 @@ impl Tls {
                 self.dir.display(),
                 failure.map(|failure| failure + "; ").unwrap_or_default()
             );
-            let cost = match is_urgent {
+            let topic = match is_urgent {
                 // An expired certificate puts the clients' durable handles at risk. A failover may need new
                 // connections, and these cannot be opened with an expired certificate.
-                _ if left.is_zero() => Cost::Protection,
-                true => Cost::Attention,
+                _ if left.is_zero() => Topic::Expired,
+                true => Topic::Certificate,
                 // While the expiry is still far off, a failed renewal is only informational, because the CA
                 // may be offline on purpose.
-                false => Cost::Nothing,
+                false => Topic::Advice,
             };
-            finding(cost, text)
+            topic.finding(text)
         });
-        problem.map(|text| finding(Cost::Attention, text)).into_iter().chain(ending).collect()
+        problem.map(|text| Topic::Certificate.finding(text)).into_iter().chain(ending).collect()
     }
 
     /// Starts a thread that reads the files again whenever they have changed, until `self` is dropped. New

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus_client::registry::Registry;
-use proto::pb::ops::v1::{Cost, Finding};
+use proto::pb::ops::v1::{Finding, Proof};
 use proto::pb::raft::v1::StateDigest;
 use support::error_chain::chain;
-use support::health_warning::finding;
+use support::health_warning::Topic;
 use support::metrics::{gauge, gauges};
 
 use super::base::Base;
@@ -94,13 +94,20 @@ impl Health {
     pub fn findings(&self) -> Vec<Finding> {
         let recovery = self.voting.recovery().map(|recovery| recovery.to_string());
         let cannot_vote = recovery.or_else(|| self.canaries.stalled_because());
-        let mut findings = Vec::from_iter(cannot_vote.map(|text| finding(Cost::Vote, text)));
+        let mut findings = Vec::from_iter(cannot_vote.map(|text| Topic::Commit.finding(text)));
 
         let mut risks = Vec::from_iter(self.contradicting_states());
         risks.extend(self.membership.reduced_quorum(self.liveness.has_quorum()));
         risks.extend(self.canaries.broken_links());
-        findings.extend(risks.into_iter().map(|text| finding(Cost::Protection, text)));
+        findings.extend(risks.into_iter().map(|text| Topic::Replication.finding(text)));
         findings
+    }
+
+    /// The proof that this node commits. It is empty until the node has applied one of its own canaries.
+    pub fn proofs(&self) -> Vec<Proof> {
+        let proof =
+            |age| Proof { check: Topic::Commit.id().into(), tried_ms_ago: statedb::Millis::from(age).0 };
+        Vec::from_iter(self.canaries.age().map(proof))
     }
 
     /// Compares this node's newest state digest with the peers' digests. Returns `None` before the first

@@ -7,10 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::net::pki::Authority;
-use proto::pb::ops::v1::Cost;
 use proto::pb::raft::v1::CopyAuthorityResponse;
 use statedb::NodeId;
-use support::health_warning::{Topic, finding};
+use support::health_warning::Topic;
 use support::os;
 use tokio::time::sleep;
 
@@ -36,14 +35,13 @@ pub(crate) async fn run(parts: Arc<Parts>) {
             // One copy that cannot be merged must not keep the others out.
             let results = Vec::from_iter(copies.iter().map(|files| authority.merge(files)));
             match results.into_iter().collect::<anyhow::Result<()>>() {
-                Err(error) => Some(finding(
-                    Cost::Attention,
-                    format!("its copy of the certificate authority in {dir} is not kept current: {error:#}"),
-                )),
+                Err(error) => Some(Topic::Certificate.finding(format!(
+                    "its copy of the certificate authority in {dir} is not kept current: {error:#}"
+                ))),
                 Ok(()) => (is_alone && authority.has_key()).then(|| {
                     let text =
                         format!("no other file server has the certificate authority in {dir}: keep a backup");
-                    finding(Cost::Nothing, text)
+                    Topic::Advice.finding(text)
                 }),
             }
         });

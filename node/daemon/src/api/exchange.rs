@@ -9,24 +9,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cluster::liveness::PeerStatus;
-use cluster::members::{Member, Standing};
 use proto::pb::ops::v1 as pb;
-use proto::pb::smb::v1::RemediationStep;
 use smb_service::checks::rehearsal;
 use smb_service::service::ClusterResults;
-use statedb::{DurableFileId, Millis, Node, NodeId, NodeState, Owner, ShareName, State};
-use steering::public_addresses::are_all_active;
-use steering::public_addresses::config::key;
-use support::checks::{CheckResult, Probe};
+use statedb::{Command, DurableFileId, NodeId, Observation, ObservationKind, ShareName};
+use support::checks::{Check, CheckResult, Probe};
 use support::health_warning::Topic;
-use support::os;
+use support::tasks;
 use tokio::time::sleep;
-use verdict::facts::Difference;
-use verdict::{Evidence, Verdict};
+use verdict::Verdict;
 
 use super::parts::Parts;
-use super::reports::{Current, Received};
 
 /// The pause between two exchanges.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -46,17 +39,23 @@ const REACH_INTERVAL: Duration = Duration::from_secs(7);
 struct SmbPeer {
     node_id: u64,
     address: SocketAddr,
+    /// Whether it is a public address, from which a firewall or a separate network may keep other servers.
+    is_public: bool,
 }
 
 /// Periodically collects the status reports of all nodes, and tests the connections to the other file
 /// servers. Never returns.
 pub(crate) async fn run(parts: Arc<Parts>) {
     let exchange = async {
+        let mut last_counts = BTreeMap::new();
         loop {
             crate::telemetry::learn_names(parts.raft.members().entries());
             parts.exchange_reports().await;
+            parts.count_opens().await;
+            let as_of = parts.raft.read(|state| state.applied().map_or(0, |log_id| log_id.index));
             let verdict = parts.verdict();
             parts.pass_on_verdict(&verdict);
+            parts.note_never_durable(&verdict, as_of, &mut last_counts);
             let is_calm = verdict.failure_tolerance > 0 && parts.raft.canaries.is_idle();
             sleep(if is_calm { IDLE_INTERVAL } else { INTERVAL }).await;
         }
@@ -105,7 +104,8 @@ impl Parts {
     /// Each round tests all peers at once. The results in this node's report therefore also show whether its
     /// own network link was working.
     async fn reach_peers(&self) {
-        let mut have_worked = BTreeSet::new();
+        let (mut have_worked, mut clients_at) = (BTreeSet::new(), BTreeMap::new());
+        let mut was_reached = false;
         loop {
             let peers = self.peer_addresses();
             let failures = self.failures_of_peers();
@@ -123,7 +123,8 @@ impl Parts {
             // are not moved because of an outdated result.
             let has_failed =
                 results.iter().any(|(peer, works)| !works && have_worked.contains(&peer.address));
-            let pause = if has_failed { INTERVAL } else { REACH_INTERVAL * peers.len().max(1) as u32 };
+            let nodes = BTreeSet::from_iter(peers.iter().map(|peer| peer.node_id));
+            let pause = if has_failed { INTERVAL } else { REACH_INTERVAL * nodes.len().max(1) as u32 };
             let works_anywhere = results.iter().any(|(_, works)| *works)
                 || self
                     .reports
@@ -133,12 +134,17 @@ impl Parts {
                     .any(|received| received.report.reaches.values().any(|works| *works));
             let is_one_site = self.config.samba.as_ref().is_some_and(|samba| samba.dfs.is_none());
             let current = self.peer_addresses();
+            let unreached =
+                peers.iter().filter(|it| current.contains(it) && !have_worked.contains(&it.address));
+            self.note_untried_addresses(unreached.filter(|peer| peer.is_public), &mut clients_at);
             let results = results.into_iter().filter(|(peer, _)| {
                 current.contains(peer)
-                    && ((works_anywhere && is_one_site) || have_worked.contains(&peer.address))
+                    && ((works_anywhere && is_one_site && !peer.is_public)
+                        || have_worked.contains(&peer.address))
             });
-            let reaches = results.map(|(peer, works)| (peer.node_id, works)).collect();
-            self.note_network(began_at, &reaches);
+            let mut reaches = BTreeMap::new();
+            results.for_each(|(peer, works)| *reaches.entry(peer.node_id).or_insert(true) &= works);
+            self.note_network(began_at, &reaches, &mut was_reached);
             self.smbd.rehearsals.own.send_modify(|own| own.reaches = reaches);
             // Sleep until the next test is due. Wake early if a peer's address changes, or if the peers
             // report a different set of failed test connections. A node counts as unreachable only once all
@@ -154,14 +160,44 @@ impl Parts {
         }
     }
 
-    /// Records the result of the network probe. The probe fails only if both the outbound and the inbound
-    /// test connections fail. Inbound failures alone are not enough, because they also occur if a firewall on
-    /// this node admits only clients.
-    fn note_network(&self, began_at: Instant, reaches: &BTreeMap<u64, bool>) {
+    /// Reports the public addresses that this node has never reached, unless their holders have gained a
+    /// client since. `clients_at` has the last number of clients for each address, or `None` after such a
+    /// gain.
+    fn note_untried_addresses<'a>(
+        &self,
+        unreached: impl Iterator<Item = &'a SmbPeer>,
+        clients_at: &mut BTreeMap<SocketAddr, Option<u64>>,
+    ) {
+        let reports = self.reports.current().of_nodes;
+        let mut texts = Vec::new();
+        for SmbPeer { node_id, address, .. } in unreached {
+            let now = reports.get(&NodeId(*node_id)).map(|received| received.report.clients);
+            let last = clients_at.entry(*address).or_insert(now.or(Some(u64::MAX)));
+            *last = last.and_then(|last| now.map_or(Some(last), |now| (now <= last).then_some(now)));
+            if last.is_some() {
+                texts.push(format!(
+                    "neither it nor a new client has connected to the public address {} of node {node_id}: check the firewall there",
+                    address.ip()
+                ));
+            }
+        }
+        self.untried_addresses.set(texts);
+    }
+
+    /// Records the result of the network probe. If only the inbound test connections fail, a firewall on this
+    /// node may still admit clients. That is a fault only if they have worked before, and while the node
+    /// serves no request.
+    fn note_network(&self, began_at: Instant, reaches: &BTreeMap<u64, bool>, was_reached: &mut bool) {
         let here = self.raft.id();
         let reports = self.reports.current().of_nodes;
         let inbound = reports.values().filter_map(|received| received.report.reaches.get(&here.0)).max();
+        *was_reached |= inbound == Some(&true);
+        let is_shut = *was_reached && !self.smbd.checks.has_recent_request(&Probe::Network);
         let (result, reason) = match (reaches.values().max(), inbound) {
+            (Some(true), Some(false)) if is_shut => (
+                CheckResult::RefusesNewcomers,
+                "the other file servers cannot connect to its SMB port, and it serves no request",
+            ),
             (Some(true), _) => (CheckResult::Works, ""),
             (Some(false), Some(false)) => (
                 CheckResult::Fails,
@@ -172,20 +208,23 @@ impl Parts {
         self.smbd.checks.note(Probe::Network, began_at, result, reason);
     }
 
-    /// The address of each peer's `smbd`. The list is empty while this node's own `smbd` does not answer.
+    /// The fixed and public addresses of each peer's `smbd`. The list is empty while this node's own `smbd`
+    /// does not answer.
     fn peer_addresses(&self) -> Vec<SmbPeer> {
         let answers = self.smbd.rehearsals.own.borrow().smb_address.is_some();
-        let peers = self
-            .reports
-            .current()
-            .of_nodes
-            .into_iter()
-            .filter(|(node, _)| answers && *node != self.raft.id());
+        let listed = self.addresses.get();
+        let mut peers = Vec::new();
+        for (node, received) in self.reports.current().of_nodes {
+            let fixed = received.report.smb_address.parse::<SocketAddr>().ok();
+            let Some(fixed) = fixed.filter(|_| answers && node != self.raft.id()) else { continue };
+            peers.push(SmbPeer { node_id: node.0, address: fixed, is_public: false });
+            let settled = &received.report.settled_addresses;
+            for entry in listed.iter().filter(|entry| settled.contains(&entry.address.to_string())) {
+                let address = SocketAddr::new(entry.address, fixed.port());
+                peers.push(SmbPeer { node_id: node.0, address, is_public: true });
+            }
+        }
         peers
-            .filter_map(|(node, received)| {
-                Some(SmbPeer { node_id: node.0, address: received.report.smb_address.parse().ok()? })
-            })
-            .collect()
     }
 
     /// Returns the ids of the nodes for which at least one of our peers reports a failed test connection to
@@ -209,20 +248,27 @@ impl Parts {
             let servers =
                 verdict.nodes.iter().filter(|node| node.report.as_ref().is_some_and(|it| it.has_samba));
             let ahead_ms = servers.map(|node| node.clock_ahead_ms).fold(0, i64::min);
+            let checks = own.report.iter().flat_map(|report| &report.checks);
+            let has_fault = checks
+                .filter_map(|it| Check::of_report(it, Duration::ZERO))
+                .any(|it| it.is_fault() && it.has_worked);
+            service.set_report_requests(has_fault || Verdict::may_fail_clients(own));
             service.note_slowest_clock(Duration::from_millis(ahead_ms.unsigned_abs()));
         }
         let differences = self.reports.current().differences;
-        let shares_of = |topic: Topic| {
-            let of_topic = differences.iter().filter(|difference| topic.is_of(&difference.finding));
-            of_topic.flat_map(|difference| &difference.subjects).map(|share| ShareName::new(share)).collect()
+        let shares_of = |topics: &[Topic]| {
+            let found = differences.iter().filter(|it| topics.iter().any(|topic| topic.is_of(&it.finding)));
+            found.flat_map(|difference| &difference.subjects).map(|share| ShareName::new(share)).collect()
         };
+        let of_users = differences.iter().filter(|difference| difference.kind == rehearsal::UNIX_IDS.what);
         let others = || {
             verdict.nodes.iter().filter(|node| node.node_id != here).filter_map(|node| node.report.as_ref())
         };
         let results = ClusterResults {
             is_reached: others().any(|report| report.reaches.get(&here) == Some(&true)),
-            differing_shares: shares_of(Topic::Share),
-            local_shares: shares_of(Topic::LocalShare),
+            differing_shares: shares_of(&[Topic::ShareDiffers, Topic::Mount]),
+            differing_users: of_users.flat_map(|difference| difference.subjects.clone()).collect(),
+            local_shares: shares_of(&[Topic::LocalShare]),
             failed_handles: others()
                 .flat_map(|report| report.failed_handles.clone())
                 .map(DurableFileId)
@@ -248,134 +294,25 @@ impl Parts {
         }
     }
 
-    /// The nodes that could take over clients now.
-    pub(crate) fn able_to_take_over(&self) -> Vec<NodeId> {
-        self.verdict().able().map(NodeId).collect()
-    }
-
-    /// Computes the verdict from the newest reports, without waiting for any node.
-    pub(super) fn verdict(&self) -> Verdict {
-        let Current { of_nodes: reports, differences } = self.reports.current();
-        self.verdict_of(reports, &differences)
-    }
-
-    /// Computes the verdict, but omits details about user accounts. This version is for callers that
-    /// authenticate with a node certificate. Such a caller may be a node that only votes, and file servers do
-    /// not trust those nodes.
-    pub(super) fn verdict_without_accounts(&self) -> Verdict {
-        let Current { of_nodes: reports, differences } = self.reports.current();
-        self.verdict_of(reports, &Vec::from_iter(differences.iter().map(super::privacy::without_accounts)))
-    }
-
-    fn verdict_of(&self, mut reports: BTreeMap<NodeId, Received>, differences: &[Difference]) -> Verdict {
-        let liveness = self.raft.liveness();
-        let members = self.raft.members();
-        let peers = liveness.peers();
-        let (mut nodes, free_addresses) = self.raft.read(|state| {
-            let status = |(id, member): (u64, &Member)| {
-                let id = NodeId(id);
-                let peer = peers.iter().find(|peer| peer.node == id);
-                self.node_status(state, id, member, peer, reports.remove(&id))
-            };
-            (members.active().map(status).collect::<Vec<_>>(), self.addresses_at(state, None))
-        });
-        if let Some(own) = nodes.iter_mut().find(|node| node.node_id == self.config.node.id) {
-            own.report = Some(self.report(None));
-        }
-        self.fill_in_takeovers(&mut nodes);
-        Verdict::of(Evidence {
-            nodes,
-            has_quorum: liveness.has_quorum(),
-            are_all_active: self.raft.read(are_all_active),
-            disk_sync_max: self.raft.timeouts().now().disk_sync_max(),
-            differences,
-            awaits_readings: self.reports.awaits_readings(),
-            free_addresses,
-            unix_ms: os::unix_ms(),
-        })
-    }
-
-    /// Sets `took_over_unix_ms` for each of `nodes`. This is the last time at which the node took over
-    /// another node's clients without losing a handle.
-    fn fill_in_takeovers(&self, nodes: &mut [pb::NodeStatus]) {
-        let has_worked = |failover: &pb::Failover| {
-            [failover.waiting, failover.lost, failover.refused, failover.not_durable] == [0; 4]
-        };
-        for failover in self.raft.applied.history().failovers().filter(has_worked) {
-            let from = failover.died.unwrap_or_default().node_id;
-            for step in
-                failover.steps.iter().filter(|step| step.kind() == pb::FailoverStepKind::LastReclaimed)
+    /// Adds to each new failover how many files were open on its node without a replicated handle. Only the
+    /// node's last report says so. `last_counts` has these numbers, each with the log index as of which the
+    /// node still had its clients.
+    fn note_never_durable(&self, verdict: &Verdict, as_of: u64, last_counts: &mut BTreeMap<u64, (u64, u64)>) {
+        let newest = Vec::from_iter(self.raft.applied.history().failovers().take(verdict.nodes.len()));
+        for failover in newest.iter().filter(|_| self.smbd.replica.is_leader()) {
+            let id = failover.died.unwrap_or_default().node_id;
+            if last_counts.get(&id).is_some_and(|(as_of, _)| *as_of < failover.id)
+                && let Some((_, opens @ 1..)) = last_counts.remove(&id)
             {
-                let to = nodes
-                    .iter_mut()
-                    .filter(|node| Some(node.node_id) == step.node_id && node.node_id != from);
-                to.for_each(|to| to.took_over_unix_ms = to.took_over_unix_ms.max(Some(step.unix_ms)));
+                let kind = ObservationKind::NeverDurable { opens };
+                let command =
+                    Command::Observe(Observation { failover: failover.id, node: self.raft.id(), kind });
+                let raft = Arc::clone(&self.raft);
+                tasks::spawn("never-durable", async move { drop(raft.propose(command).await) });
             }
         }
-    }
-
-    /// The status of the node `member`. `peer` is `None` if `member` is the local node.
-    fn node_status(
-        &self,
-        state: &State,
-        id: NodeId,
-        member: &Member,
-        peer: Option<&PeerStatus>,
-        received: Option<Received>,
-    ) -> pb::NodeStatus {
-        let node = state.node(id);
-        let down_since_ms = match node.map(|node| node.state) {
-            Some(NodeState::Down { since }) => Some(since.0),
-            Some(NodeState::Up) | None => None,
-        };
-        let sync = peer.map_or(self.raft.store().sync_time(), |peer| peer.sync);
-        let is_reachable = peer.is_none_or(|peer| peer.is_reachable);
-        let in_force = state.step_in_force(id);
-        pb::NodeStatus {
-            node_id: id.0,
-            name: member.name.clone(),
-            shares_databases: state.databases().cluster().member(id).is_some(),
-            is_joining: member.standing == Standing::Joining,
-            address: member.address.clone(),
-            incarnation: node.map_or(0, |node| node.incarnation.0),
-            up: node.is_some_and(|node| node.state == NodeState::Up),
-            down_since_ms,
-            opens: node.map_or(0, |node| connected_through(state, id, node) as u64),
-            is_reachable,
-            silent_for_ms: peer.map_or(Some(0), |peer| peer.silent_for.map(|silent| Millis::from(silent).0)),
-            sync_us: u64::try_from(sync.as_micros()).unwrap_or(u64::MAX),
-            refusal_reason: peer.and_then(|peer| peer.refusal_reason.clone()),
-            clock_ahead_ms: received.as_ref().map_or(0, |received| received.clock_ahead_ms),
-            report: received.filter(|_| is_reachable).map(|received| received.report),
-            reclaimed: self.smbd.history.reclaims.reclaimed_through(id),
-            drain: node.and_then(|node| node.drained_at),
-            // A node that an operator has drained is not unhealthy, even if remediation had to end `smbd` to
-            // finish the drain.
-            is_unhealthy: node
-                .is_some_and(|node| node.is_unhealthy || (in_force.is_some() && node.drained_at.is_none())),
-            remedy: in_force.map_or(0, |in_force| RemediationStep::from(in_force.step).into()),
-            remedy_reason: in_force.map(|in_force| in_force.reason.to_string()).unwrap_or_default(),
-            held_back: state.remediation(id).map(|record| record.held_back.to_string()).unwrap_or_default(),
-            serves_shares: state.shares().any(|(_, serving)| serving.node == id),
-            response_ms: Millis::from(self.reports.response_time(id)).0,
-            public_addresses: self.addresses_at(state, Some(id)),
-            ..pb::NodeStatus::default()
+        for node in verdict.nodes.iter().filter(|node| node.up && node.drain.is_none()) {
+            last_counts.extend(node.report.as_ref().map(|it| (node.node_id, (as_of, it.non_durable_count))));
         }
     }
-
-    /// The public addresses that `node` holds, or the unassigned ones for `None`.
-    fn addresses_at(&self, state: &State, node: Option<NodeId>) -> Vec<String> {
-        let list = self.addresses.get();
-        let configured = list.iter().map(|address| key(&address.address));
-        let there = configured.filter(|address| state.address_owner(address).map(|owner| owner.node) == node);
-        there.map(|address| address.to_string()).collect()
-    }
-}
-
-/// Counts the opens whose clients are connected through node `id`. The count includes the opens of the node's
-/// earlier, dead SMB services (`dead_incarnations`), until the failover has turned those opens into orphans.
-fn connected_through(state: &State, id: NodeId, node: &Node) -> usize {
-    let incarnations = node.dead_incarnations.keys().chain([&node.incarnation]).collect::<BTreeSet<_>>();
-    let held = incarnations.into_iter().map(|incarnation| Owner { node: id, incarnation: *incarnation });
-    held.map(|owner| state.open_counts(owner).connected).sum()
 }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cluster::authentication::Authenticator;
-use proto::pb::ops::v1::{Cost, Finding};
+use proto::pb::ops::v1::Finding;
 use statedb::{OpenDescription, State};
-use support::health_warning::{Topic, finding};
+use support::health_warning::Topic;
 use support::survey::Found;
 use tokio_util::sync::CancellationToken;
 
@@ -66,13 +66,13 @@ impl KeyProbe {
         let loaded = load(&self.parts.config, self.authenticator());
         let mut findings = Vec::new();
         if let Err(error) = loaded {
-            findings.push(finding(Cost::Protection, format!("{error:#}")));
+            findings.push(Topic::Key.finding(format!("{error:#}")));
         } else if let Some(node) = self.file_server_without_this_key() {
             let text = format!(
                 "it cannot take over the handles of node {node}, whose key is missing or differs: remove a wrong {}, then {HOW_TO_GET_KEY}",
                 self.parts.config.key_file().display()
             );
-            findings.push(finding(Cost::Protection, text));
+            findings.push(Topic::Key.finding(text));
         } else {
             findings.extend(self.scan_opens());
         }
@@ -80,7 +80,7 @@ impl KeyProbe {
             let text = format!(
                 "it has skipped {what} that is not authenticated: if all file servers have had the same key, another node has forged it; see docs/operating/security.md"
             );
-            finding(Cost::Attention, text)
+            Topic::Forged.finding(text)
         }));
         findings
     }
@@ -110,7 +110,7 @@ impl KeyProbe {
 /// open over. Such opens exist if a file server has served clients while its key was missing.
 fn about_untagged<'a>(mut opens: impl Iterator<Item = &'a OpenDescription>) -> Option<Finding> {
     let text = "it cannot take over the handles that were opened while a file server lacked its key, because it accepts only authenticated records: let the clients close those files and open them again; see docs/operating/security.md";
-    opens.any(lacks_tag).then(|| finding(Cost::Protection, text))
+    opens.any(lacks_tag).then(|| Topic::Key.finding(text))
 }
 
 /// Whether an open should have an authentication tag but has none. Only Samba's opens need a tag: an SMB
@@ -135,7 +135,7 @@ mod tests {
         assert!(authenticator.verified(untagged.clone()).image.is_empty(), "no reclaim could succeed");
 
         let found = about_untagged([&tagged, &untagged].into_iter());
-        assert_eq!(found.map(|found| found.cost()), Some(Cost::Protection));
+        assert!(found.is_some_and(|found| Topic::Key.is_of(&found)));
         let of_other_server = OpenDescription { image: b"{}".as_slice().into(), ..untagged.clone() };
         assert_eq!(about_untagged([&tagged, &without_image, &of_other_server].into_iter()), None);
     }

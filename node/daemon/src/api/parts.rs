@@ -14,7 +14,7 @@ use prometheus_client::encoding::prometheus_text;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
-use proto::pb::ops::v1::Condition;
+use proto::pb::ops::v1::{Condition, OpenFiles};
 use smb_service::service::{self, SmbService};
 use statedb::{CopiedOpens, Durability, OpenState, State};
 use steering::idle_clients::IdleClients;
@@ -24,7 +24,7 @@ use support::health_warning::{HealthWarning, Topic};
 use support::log_queue::LOG;
 use support::metrics::{self, gauge, gauges};
 use support::os;
-use verdict::condition_name;
+use verdict::name_of;
 
 use super::reports::Reports;
 use crate::config::Config;
@@ -44,6 +44,7 @@ pub(crate) struct Parts {
     pub(crate) addresses: Arc<ClusterAddresses>,
     pub(crate) own_addresses: Arc<OwnAddresses>,
     pub(crate) dfs_warning: HealthWarning,
+    pub(crate) untried_addresses: HealthWarning,
     pub(crate) disk_space: Arc<Mutex<DiskSpace>>,
     pub(crate) reports: Reports,
 }
@@ -83,6 +84,7 @@ impl Parts {
         if self.has_new_facts() {
             self.exchange_reports().await;
         }
+        self.count_opens_afresh().await;
         self.register_verdict(registry);
         self.raft.register_metrics(registry);
         self.smbd.lease.register_metrics(registry);
@@ -97,7 +99,7 @@ impl Parts {
 
     fn register_verdict(&self, registry: &mut Registry) {
         let verdict = self.verdict();
-        let help = "1 if all durable handles, even with unsynced changes, would survive any one node failure";
+        let help = "1 if each share would survive any one node failure, even with unsynced changes";
         registry.register("protected", help, gauge(verdict.is_protected()));
         let help =
             "How many more nodes can fail without losing handles, except unsynced ones in relaxed shares";
@@ -110,14 +112,28 @@ impl Parts {
             "1 if the status has a warning with this id",
             gauges("id", Topic::ALL.iter().map(has)),
         );
-        let conditions = (1..).map_while(|number| Condition::try_from(number).ok());
-        let conditions =
-            conditions.map(|condition| (condition_name(condition), condition == verdict.condition));
+        let conditions = (1..=Condition::PartlyServing.into()).flat_map(|it: i32| Condition::try_from(it));
+        let conditions = conditions.map(|it| (name_of(it.as_str_name()), it == verdict.condition));
         registry.register(
             "condition",
             "1 for the cluster's current condition",
             gauges("condition", conditions),
         );
+        let OpenFiles { total, would_survive, unverified } = verdict.open_files;
+        let files = [
+            ("would-survive", would_survive - unverified),
+            ("unverified", unverified),
+            ("would-be-lost", total.saturating_sub(would_survive)),
+        ];
+        let help = "Open files, by what would become of them if their node died now";
+        let family = Family::<_, Gauge>::default();
+        for (outlook, count) in files {
+            family.get_or_create(&[("outlook", outlook)]).set(count.cast_signed());
+        }
+        registry.register("open_files", help, family);
+        let waited_ms = verdict.waits.first().map_or(0, |wait| wait.lasted_ms);
+        let help = "How long clients have been waiting for the current failover or drain";
+        registry.register("failover_wait_seconds", help, ConstGauge::new(waited_ms as f64 / 1000.0));
         let help = "1 if the given node is unhealthy, so that Holdfast keeps clients away from it";
         let nodes = verdict.nodes.iter();
         registry.register(

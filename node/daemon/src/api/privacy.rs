@@ -7,7 +7,7 @@
 //! difference is reported.
 
 use cluster::authentication::Authenticator;
-use proto::pb::ops::v1::{Cost, Facts, Finding, NodeReport};
+use proto::pb::ops::v1::{Facts, Finding, NodeReport};
 use proto::pb::raft::v1::ReportRequest;
 use smb_service::checks::probes::is_about_accounts;
 use statedb::NodeId;
@@ -67,7 +67,7 @@ impl Parts {
             Topic::Users.is_of(finding) && finding.node_ids.contains(&here.0)
         };
         if differences.iter().any(concerns_this_node) {
-            report.findings.push(Topic::Users.finding(Cost::Protection, ACCOUNTS_DIFFER));
+            report.findings.push(Topic::Users.finding(ACCOUNTS_DIFFER));
         }
         report
     }

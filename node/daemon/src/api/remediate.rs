@@ -88,6 +88,7 @@ impl Parts {
                 has_connections: report.has_connections || !report.has_samba,
                 has_stuck_processes: report.has_stuck_processes,
                 fence_may_reboot: report.fence_may_reboot,
+                is_standby: verdict.is_standby(node),
                 could_serve: verdict.could_serve(node),
             };
             reports.insert(id, report);

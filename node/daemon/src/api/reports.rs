@@ -13,6 +13,7 @@ use proto::pb::ops::v1::{Facts, NodeReport};
 use statedb::NodeId;
 use support::os;
 use verdict::facts::{self, Difference};
+use verdict::prediction::Census;
 
 /// A node's report is ignored once it is this old. Normally it is replaced sooner: the next report is
 /// requested within 1 s, and takes at most 1 s to arrive.
@@ -35,12 +36,21 @@ pub(crate) struct Reports {
     /// The time at which the last exchange of reports ended. The mutex is held for the duration of an
     /// exchange.
     pub(super) exchanged_at: tokio::sync::Mutex<Option<Instant>>,
+    pub(super) counted: Mutex<Counted>,
+}
+
+/// The last count of the replicated opens.
+#[derive(Debug, Default)]
+pub(super) struct Counted {
+    pub(super) census: Arc<Census>,
+    pub(super) at: Option<Instant>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Known {
     of_nodes: BTreeMap<NodeId, Received>,
     differences: Arc<[Difference]>,
+    offered: Arc<[String]>,
     /// For each share whose configuration differs between nodes, the time at which we first noticed that.
     differing_since: BTreeMap<String, Instant>,
 }
@@ -60,6 +70,8 @@ pub(super) struct Received {
 pub(super) struct Current {
     pub(super) of_nodes: BTreeMap<NodeId, Received>,
     pub(super) differences: Arc<[Difference]>,
+    /// See [`facts::offered`].
+    pub(super) offered: Arc<[String]>,
 }
 
 impl Reports {
@@ -72,7 +84,8 @@ impl Reports {
     pub(super) async fn replace(&self, reports: BTreeMap<NodeId, NodeReport>, asked_at: Instant) {
         let now_ms = os::unix_ms();
         let asked_ms = now_ms.saturating_sub(statedb::Millis::from(asked_at.elapsed()).0);
-        let Known { of_nodes: before, mut differences, differing_since } = self.known.lock().clone();
+        let Known { of_nodes: before, mut differences, mut offered, differing_since } =
+            self.known.lock().clone();
         let mut is_changed = !before.keys().eq(reports.keys());
         let received = reports.into_iter().map(|(node, mut report)| {
             let facts = std::mem::take(&mut report.facts);
@@ -90,8 +103,11 @@ impl Reports {
             let all: Vec<_> =
                 of_nodes.iter().map(|(node, received)| (node.0, Arc::clone(&received.facts))).collect();
             // Compare on a blocking thread, because there may be thousands of shares.
-            let compare = move || facts::compare(all.iter().map(|(node, facts)| (*node, &facts[..])));
-            differences = os::run_blocking(compare).await.into();
+            let compare = move || {
+                let differences = facts::compare(all.iter().map(|(node, facts)| (*node, &facts[..])));
+                (differences.into(), facts::offered(all.iter().map(|(_, facts)| &facts[..])).into())
+            };
+            (differences, offered) = os::run_blocking(compare).await;
         }
         let shares =
             differences.iter().filter(|found| found.is_of_smb_conf).flat_map(|found| &found.subjects);
@@ -99,7 +115,7 @@ impl Reports {
             (share.clone(), differing_since.get(share).copied().unwrap_or_else(Instant::now))
         };
         let differing_since = shares.map(since).collect();
-        *self.known.lock() = Known { of_nodes, differences, differing_since };
+        *self.known.lock() = Known { of_nodes, differences, offered, differing_since };
     }
 
     /// Whether it is too early to report that a share's configuration differs between nodes. That is the case
@@ -134,21 +150,20 @@ impl Reports {
 
     /// The reports that have not expired, and the differences between them.
     pub(super) fn current(&self) -> Current {
-        let Known { mut of_nodes, differences, .. } = self.known.lock().clone();
+        let Known { mut of_nodes, differences, offered, .. } = self.known.lock().clone();
         of_nodes.retain(|_, received| received.asked_at.elapsed() < AGE_MAX);
-        Current { of_nodes, differences }
+        Current { of_nodes, differences, offered }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use proto::pb::ops::v1::Cost;
     use support::health_warning::{Kind, Topic};
 
     use super::*;
 
     const NAME: Kind =
-        Kind { topic: Topic::Share, what: "the name", advice: "", cost: Cost::Protection, is_complete: true };
+        Kind { topic: Topic::Share, what: "the name", advice: "", is_of_shares: false, is_complete: true };
 
     fn report(facts_version: u64, name: Option<&str>) -> NodeReport {
         let facts = Vec::from_iter(name.map(|name| NAME.facts([("", name)])));

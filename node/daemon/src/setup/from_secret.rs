@@ -205,36 +205,6 @@ impl Volume {
         Ok(toml::to_string(&all)?)
     }
 
-    /// When this node shuts down, it requests a drain of itself and records that in a marker file. Returns
-    /// the drain that was recorded at the last shutdown, or `None` if that drain has since been undone.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the marker file cannot be read.
-    pub fn own_drain(&self) -> anyhow::Result<Option<OwnDrain>> {
-        let note = read_if_there(&self.drain_file())?;
-        Ok(note.map(|note| note.parse().map_or(OwnDrain::Requested, OwnDrain::Committed)))
-    }
-
-    /// Records in a marker file that this node has requested its own drain, so that [`Self::own_drain`] can
-    /// find the drain after a restart. `None` removes the file.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the marker file cannot be written.
-    pub fn note_drain(&self, drain: Option<OwnDrain>) -> anyhow::Result<()> {
-        let path = self.drain_file();
-        match drain {
-            Some(OwnDrain::Requested) => write(&path, "requested", Readers::All),
-            Some(OwnDrain::Committed(id)) => write(&path, id.to_string(), Readers::All),
-            None => removed(&path, fs::remove_file(&path)),
-        }
-    }
-
-    fn drain_file(&self) -> PathBuf {
-        self.dir.join("own-drain")
-    }
-
     fn tls(&self) -> PathBuf {
         self.config_file().with_file_name("tls")
     }
@@ -246,15 +216,6 @@ impl Volume {
     fn authority(&self) -> Authority {
         Authority::beside(&self.tls())
     }
-}
-
-/// A drain that a node requests for itself when it shuts down.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OwnDrain {
-    /// The request may or may not have been committed.
-    Requested,
-    /// The drain was committed with this id.
-    Committed(u64),
 }
 
 fn section<'a>(parent: &'a mut Table, name: &str) -> anyhow::Result<&'a mut Table> {

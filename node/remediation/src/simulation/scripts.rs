@@ -4,6 +4,7 @@
 //! - `RESULT PROBE NODE…` makes the probe return `RESULT` on the given nodes. [`result_named`] lists the
 //!   possible results. With `follows=SECONDS`, the fault follows the clients: the probe returns that result
 //!   on every node that has had clients for at least `SECONDS`.
+//! - `connected PROBE NODE` gives the probe idle clients there, and `requests PROBE NODE` requests.
 //! - `EVENT NODE…` is one of the events of [`World::happen`].
 //! - `limit STEP` changes the setting `remediation`.
 //! - `wait SECONDS` prints each remedy with its time, and then where the clients are.
@@ -50,6 +51,11 @@ impl goldenscript::Runner for World {
                 let limit = RemediationLimit::ALL.into_iter().find(|limit| limit.to_string() == *name);
                 self.set_limit(limit.ok_or("there is no such limit")?);
             }
+            (kind @ ("connected" | "requests"), _, [probe, node]) => {
+                let machine = self.machine(NodeId(node.parse()?));
+                let probes = if kind == "requests" { &mut machine.requested } else { &mut machine.connected };
+                probes.insert(Probe::named(probe).ok_or("there is no such probe")?);
+            }
             ("wait", _, [seconds]) => output = self.wait(Duration::from_secs(seconds.parse()?)),
             (_, Some(result), [probe, nodes @ ..]) => {
                 let probe = Probe::named(probe).ok_or("there is no such probe")?;
@@ -89,6 +95,7 @@ impl World {
     fn happen(&mut self, event: &str, node: NodeId) -> Result<()> {
         match event {
             "clients" => self.machine(node).clients += 10,
+            "no-clients" => self.machine(node).clients = 0,
             "slow-writes" => self.machine(node).has_slow_writes = true,
             "busy" | "idle" => self.machine(node).is_busy = event == "busy",
             "restart-smbd" => self.end_smbd(node),

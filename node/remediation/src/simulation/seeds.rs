@@ -167,6 +167,9 @@ impl Run {
 
     fn add_fault(&mut self, id: NodeId, choices: &[Fault]) {
         let (probe, result) = self.choose(choices);
+        if probe == Probe::Logon && self.random.random() {
+            self.world.machine(id).requested.insert(Probe::Logon);
+        }
         self.world.machine(id).faults.insert(probe, result);
     }
 

@@ -44,6 +44,10 @@ pub(super) struct Machine {
     /// The machine's actual faults, whether or not a probe has noticed them.
     pub(super) faults: BTreeMap<Probe, CheckResult>,
     pub(super) clients: u64,
+    /// The shares besides [`used_share`] to which clients are connected.
+    pub(super) connected: BTreeSet<Probe>,
+    /// The other probes for which requests arrive: those of further shares, and logons.
+    pub(super) requested: BTreeSet<Probe>,
     /// Whether the machine is a standby, whose `smbd` stays stopped until a cluster manager starts it.
     pub(super) is_standby: bool,
     /// Whether the writes of this machine's `smbd` never complete, even though the probes succeed.
@@ -327,8 +331,12 @@ impl World {
         let report = |id: NodeId| {
             let machine = &self.machines[&id];
             let demand = |probe: &Probe| {
-                let is_used = machine.clients > 0 && [used_share(), mount()].contains(probe);
-                if is_used || !probe.is_of_storage() { Demand::InUse } else { Demand::Unspecified }
+                let is_busy = machine.clients > 0 && [used_share(), mount()].contains(probe);
+                let is_needed = is_busy || !probe.is_of_storage();
+                Demand {
+                    is_in_use: is_needed || machine.connected.contains(probe),
+                    is_felt: (is_needed && *probe != Probe::Logon) || machine.requested.contains(probe),
+                }
             };
             let has_storage = matches!(
                 self.storage_state(id),
@@ -337,6 +345,9 @@ impl World {
             Report {
                 checks: machine.checks.report(self.origin + self.now, demand),
                 clients: machine.clients,
+                has_connections: !machine.requested.is_empty(),
+                is_standby: machine.is_standby
+                    || machine.faults.values().any(|it| *it == CheckResult::Standby),
                 fence_may_reboot: self.fence == Fence::Reboot,
                 could_serve: has_storage && (self.state.is_service_up(id) || machine.is_standby),
                 ..Report::default()

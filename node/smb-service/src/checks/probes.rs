@@ -18,13 +18,13 @@ use std::time::{Duration, Instant, SystemTime};
 
 use cluster::authentication::Authenticator;
 use nix::sys::statvfs::statvfs;
-use proto::pb::ops::v1::{Cost, Facts, Finding};
+use proto::pb::ops::v1::{Facts, Finding};
 use samba::config::{Overlap, ShareSection};
 use samba::identity::Tools;
 use samba::{CommandError, VersionError};
 use statedb::State;
 use support::error_chain::chain;
-use support::health_warning::{Kind, Topic, finding};
+use support::health_warning::{Kind, Topic};
 use support::survey::Found;
 use tokio_util::sync::CancellationToken;
 
@@ -40,30 +40,29 @@ const SERVER_OPTION: Kind = Kind {
     topic: Topic::Settings,
     what: "the option",
     advice: "set the same value in [global] of smb.conf",
-    cost: Cost::Nothing,
+    is_of_shares: false,
     is_complete: false,
 };
 const SHARE_OPTIONS: Kind =
-    Kind { what: "the section of share", advice: "make it the same", ..SERVER_OPTION };
+    Kind { what: "the section of share", advice: "make it the same", is_of_shares: true, ..SERVER_OPTION };
 const UID: Kind = Kind { what: "the uid of user", advice: "change one with `usermod`", ..SERVER_OPTION };
-const LOGON_OPTION: Kind =
-    Kind { topic: Topic::Identity, what: "the logon option", cost: Cost::Protection, ..SERVER_OPTION };
+const LOGON_OPTION: Kind = Kind { topic: Topic::Identity, what: "the logon option", ..SERVER_OPTION };
 const PAM: Kind = Kind {
     what: "the PAM configuration",
     advice: "a rehearsal cannot try it, so make /etc/pam.d/samba and the files that it includes the same",
     ..LOGON_OPTION
 };
 const TOPOLOGY: Kind = Kind {
-    topic: Topic::SmbConf,
+    topic: Topic::SambaOptions,
     what: "the clustering of Samba",
     advice: "give all file servers the same \"ctdb:\" options and \"persistent handles\", and [samba.clusterd] to all or to none",
     ..LOGON_OPTION
 };
 const SHARE: Kind = Kind {
-    topic: Topic::Share,
+    topic: Topic::ShareDiffers,
     what: "the available share",
     advice: "give it the same section of smb.conf on all file servers, or name it in [samba] unprotected_shares",
-    cost: Cost::Protection,
+    is_of_shares: true,
     is_complete: true,
 };
 /// Lets the nodes compare, as text, the part of a share's path from the first variable (such as `%U`)
@@ -74,6 +73,12 @@ const PATH_VARIABLES: Kind = Kind {
     advice: "a client could get another directory after a failover: use the same variables on all file servers",
     is_complete: false,
     ..SHARE
+};
+const UNTRIED_OPTIONS: Kind = Kind {
+    topic: Topic::Untried,
+    what: "an option of share",
+    advice: "a rehearsal cannot try it for all names and operations, so make it the same on all file servers",
+    ..PATH_VARIABLES
 };
 const MACHINE_SID: Kind = Kind {
     what: "the SID of the machine",
@@ -86,6 +91,7 @@ const USER: Kind = Kind {
     topic: Topic::Users,
     what: "the account of user",
     advice: "give all file servers the same Unix users, and copy passdb.tdb and secrets.tdb",
+    is_of_shares: false,
     ..SHARE
 };
 
@@ -105,7 +111,7 @@ const SPACE_PER_OPEN: u64 = 2 * 1024;
 
 /// Whether facts of this `kind` describe user accounts. `kind` is the value of the field `Facts.what`.
 pub fn is_about_accounts(kind: &str) -> bool {
-    [USER.what, UID.what].contains(&kind)
+    [USER.what, UID.what, super::rehearsal::UNIX_IDS.what].contains(&kind)
 }
 
 /// Starts the probe that checks the installed Samba version. It is the only probe that needs no `smb.conf`.
@@ -147,7 +153,7 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
         let has_accounts = found.facts.iter().any(|kind| kind.what == USER.what && !kind.values.is_empty());
         if has_accounts && replica.authenticator().key_id().is_none() {
             let text = "its users and passwords are not compared with those of other nodes until the file servers have their key: see docs/operating/security.md";
-            found.findings.push(Topic::Key.finding(Cost::Attention, text));
+            found.findings.push(Topic::Setup.finding(text));
         }
         found
     });
@@ -208,28 +214,26 @@ fn options(
     });
     let topology = opens.map_or_else(|| "none".to_owned(), |opens| format!("{daemon} with {opens} opens"));
     let changed = (config.clustering != at_start.clustering).then(|| {
-        finding(Cost::Service, "the clustering in its smb.conf has changed: stop Samba, and restart holdfast")
+        Topic::SmbConf.finding("the clustering in its smb.conf has changed: stop Samba, and restart holdfast")
     });
     let moved = (!config.shares_opens() && config.lock_directory != at_start.lock_directory).then(|| {
         let text = "the lock directory in its smb.conf has changed: stop Samba, and restart holdfast";
-        finding(Cost::Protection, text)
+        Topic::SambaOptions.finding(text)
     });
-    let unusable = shares.error().map(|error| finding(Cost::Protection, chain(&*error).to_string()));
+    let unusable = shares.error().map(|error| Topic::SambaOptions.finding(chain(&*error).to_string()));
     let in_database = ["acl_tdb", "xattr_tdb"].into_iter().filter_map(|module| {
         let share =
             &config.shares.iter().find(|share| shares.is_offered(share) && share.has_module(module))?.name;
         let text = format!(
             "[{share}] has the module {module}, whose database only CTDB can share: use extended attributes"
         );
-        (config.clustering.is_none() || daemon == "clusterd").then(|| finding(Cost::Attention, text))
+        (config.clustering.is_none() || daemon == "clusterd").then(|| Topic::Setup.finding(text))
     });
     let overlaps = config.unprotected_overlaps(shares.unprotected());
-    let findings =
-        overlaps.map(|overlap| finding(Cost::Attention, format!("{overlap}: {}", Overlap::ADVICE)));
+    let findings = overlaps.map(|overlap| Topic::Setup.finding(format!("{overlap}: {}", Overlap::ADVICE)));
     Found {
         findings: findings.chain(in_database).chain(changed).chain(moved).chain(unusable).collect(),
         facts: of_options.into_iter().chain([TOPOLOGY.facts([("", topology)])]).chain(names).collect(),
-        faults: 0,
         read_at,
     }
 }
@@ -248,6 +252,7 @@ fn facts_of_options(
         LOGON_OPTION.facts(of_logon),
         SHARE_OPTIONS.facts(protected.iter().map(|share| (&share.name, &share.options))),
         PATH_VARIABLES.facts(protected.iter().map(|share| (&share.name, variables_in_path(share)))),
+        UNTRIED_OPTIONS.facts(protected.iter().map(|share| (&share.name, &share.untried_options))),
     ];
     facts.extend(pam_rules(config));
     facts
@@ -331,7 +336,7 @@ fn lack_of_space(directory: &Path, needed: u64) -> Option<Finding> {
             "the file system of {} is too full to take over handles: make space",
             directory.display()
         );
-        finding(Cost::Protection, text)
+        Topic::Space.finding(text)
     })
 }
 
@@ -373,7 +378,7 @@ impl Installed {
             error @ (VersionError::Command(_) | VersionError::Malformed { .. }) => chain(&error).to_string(),
             error => format!("its installed smbd cannot take over handles: {error}; {VERSION_ADVICE}"),
         };
-        Some(finding(Cost::Protection, text))
+        Some(Topic::InstalledSamba.finding(text))
     }
 }
 
@@ -419,7 +424,7 @@ impl Sids {
                 Err(error) => {
                     let text =
                         format!("its SIDs cannot be compared with those of other nodes: {}", chain(&error));
-                    Some(finding(Cost::Protection, text)).into()
+                    Some(Topic::Identity.finding(text)).into()
                 }
             };
             self.read = Some(SidReading { read_at: Instant::now(), files_changed_at: changed_at(), found });

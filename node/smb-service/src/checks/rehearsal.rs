@@ -23,12 +23,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
-use proto::pb::ops::v1::Cost;
 use shim_protocol::Reply;
 use statedb::{State, StorageState};
 use steering::public_addresses::{ClusterAddresses, PublicAddressConfig};
 use support::checks::{CheckResult, HURRIED_INTERVAL, Probe};
-use support::health_warning::{Kind, Topic, finding};
+use support::health_warning::{Kind, Topic};
 use support::mounts::Mounts;
 use support::survey::Found;
 use support::tcp_table::TcpCounters;
@@ -37,6 +36,7 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
+pub use self::handles::UNIX_IDS;
 use self::job::Attempt;
 use self::plan::{Key, Plan};
 pub use self::reach::is_reachable;
@@ -52,7 +52,7 @@ const NEGOTIATE: Kind = Kind {
     topic: Topic::Negotiate,
     what: "the response to a NEGOTIATE",
     advice: "a client would not reconnect: compare `testparm -sv`, and turn off what only a newer Samba has",
-    cost: Cost::Protection,
+    is_of_shares: false,
     is_complete: false,
 };
 
@@ -175,6 +175,7 @@ struct Rehearser<'a> {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
     is_handle: bool,
+    can_follow_others: bool,
     can_wait: bool,
     urgency: job::Urgency,
     tried_at: Instant,
@@ -313,13 +314,18 @@ impl Rehearser<'_> {
         if !matches!(why, Unreached::Blocked(..)) {
             rehearsals.own.send_modify(|own| own.smb_address = None);
         }
-        let serves = is_excused || (link == Works && self.plan.has_clients());
-        let cost = if serves { Cost::Protection } else { Cost::Service };
-        let findings = vec![finding(cost, format!("new clients cannot reach it: {reason}"))];
+        // A full server is healthy, as long as it serves the clients that it has.
+        let is_full =
+            matches!(negotiate, Overloaded | Unspecified) && link == Works && self.plan.has_clients();
+        let topic = match () {
+            () if is_excused => Topic::Untried,
+            () if is_full => Topic::Full,
+            () => Topic::Reach,
+        };
         survey.prove(
             Topic::Reach,
             began_at,
-            Found { findings, faults: (!is_excused).into(), ..Found::default() },
+            Some(topic.finding(format!("new clients cannot reach it: {reason}"))).into(),
         );
     }
 
@@ -445,8 +451,8 @@ impl Rehearser<'_> {
         }
         let takes_jobs = self.unanswered < 2;
         let text = "its smbd does not rehearse (after an upgrade, it needs a restart)";
-        let about_shares = (!takes_jobs).then(|| Topic::Standby.finding(Cost::Attention, text));
-        let about_handles = self.other_failure().map(|text| finding(Cost::Protection, text));
+        let about_shares = (!takes_jobs).then(|| Topic::Standby.finding(text));
+        let about_handles = self.other_failure().map(|text| Topic::Reclaim.finding(text));
         self.plan.publish(about_shares, about_handles).await;
         self.plan.follow_clients();
         takes_jobs
@@ -505,8 +511,14 @@ impl Rehearser<'_> {
             let is_handle = probe.is_none();
             if is_urgent || is_handle || !self.was_cut_short {
                 let is_first = is_awaited || (is_urgent && self.plan.is_in_use(&key));
-                let position =
-                    Position { is_handle, can_wait: !is_first, urgency: job.urgency, tried_at: job.tried_at };
+                let can_follow_others = !self.plan.needs_new_process(&key);
+                let position = Position {
+                    is_handle,
+                    can_follow_others,
+                    can_wait: !is_first,
+                    urgency: job.urgency,
+                    tried_at: job.tried_at,
+                };
                 due.push((position, (key, is_urgent)));
             }
         }
@@ -521,10 +533,12 @@ impl Rehearser<'_> {
         self.was_cut_short = false;
         let mut is_first = true;
         let mut has_begun_with_share = false;
+        let mut has_logged_on = false;
         for (key, is_urgent) in order {
             let is_handle = matches!(key, Key::Handle(_));
             let due_at = if is_handle { &mut self.handles_due_at } else { &mut self.shares_due_at };
-            if !is_urgent && *due_at > next_round_at {
+            if (!is_urgent && *due_at > next_round_at) || (has_logged_on && self.plan.needs_new_process(&key))
+            {
                 continue;
             }
             // Wait for the `smbd` process to ask for a job. After the first job, use a short timeout, because
@@ -538,6 +552,7 @@ impl Rehearser<'_> {
                 return;
             };
             has_begun_with_share |= !is_handle;
+            has_logged_on |= is_handle;
             self.unanswered = 0;
             is_first = false;
             let job = self.plan.job(&key).expect("the plan does not change during a round");

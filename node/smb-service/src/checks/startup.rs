@@ -9,12 +9,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fs, iter};
 
-use proto::pb::ops::v1::{Cost, Finding};
+use proto::pb::ops::v1::Finding;
 use samba::CommandError;
 use samba::config::ConfigError;
 use samba::running::RunningSmbd;
 use support::error_chain::chain;
-use support::health_warning::{Topic, finding};
+use support::health_warning::Topic;
 use support::os;
 use tokio::time::sleep;
 use tracing::warn;
@@ -78,7 +78,7 @@ pub(crate) async fn retry<T, F: Future<Output = Result<T, SmbServiceError>>>(
         if !was_missing {
             context
                 .survey
-                .set(Topic::SmbConf, Some(finding(Cost::Service, chain(&error).to_string())).into());
+                .set(Topic::SmbConf, Some(Topic::SmbConf.finding(chain(&error).to_string())).into());
             sleep(RETRY_INTERVAL).await;
         }
     }
@@ -117,10 +117,8 @@ pub(super) fn why_missing(smb_conf: &Path, run_dir: &Path) -> Option<Finding> {
     let mut smbds = pids.filter_map(|pid| RunningSmbd::of(pid).ok().flatten());
     let path = smb_conf.display();
     Some(match smbds.any(|smbd| smbd.run_dir.as_deref() == Some(run_dir)) {
-        true => finding(
-            Cost::Service,
-            format!("smbd is running, but {path} does not exist: correct [samba] smb_conf"),
-        ),
-        false => finding(Cost::Nothing, format!("{path} does not exist now, and is read when it appears")),
+        true => Topic::SmbConf
+            .finding(format!("smbd is running, but {path} does not exist: correct [samba] smb_conf")),
+        false => Topic::Advice.finding(format!("{path} does not exist now, and is read when it appears")),
     })
 }

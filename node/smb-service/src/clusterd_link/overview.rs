@@ -43,8 +43,12 @@ impl Clusterd {
         self.replica.read(|state| {
             let node = state.node(id);
             let is_member = state.databases().cluster().member(id).is_some();
-            let is_drained = node.is_some_and(|node| node.drained_at.is_some() && !node.is_unhealthy);
-            let is_healthy = node.is_some_and(|node| node.can_serve() && !node.is_unhealthy) && !has_failed;
+            let is_drained = node.is_some_and(|node| {
+                node.drained_at.is_some() && !node.is_drained_for(statedb::DrainCause::Unhealthy)
+            });
+            let is_healthy = node
+                .is_some_and(|node| node.can_serve() && !node.is_drained_for(statedb::DrainCause::Unhealthy))
+                && !has_failed;
             let overview = pb::NodeOverview { ip, is_reachable, is_member, is_drained, is_healthy };
             (node.is_some() || is_member).then_some(overview)
         })

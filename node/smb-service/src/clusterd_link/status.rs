@@ -3,9 +3,9 @@
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::registry::Registry;
 use proto::pb::clusterd::v1 as pb;
-use proto::pb::ops::v1::{Cost, Finding};
+use proto::pb::ops::v1::Finding;
 use statedb::{DATABASE_BYTES_MAX, State};
-use support::health_warning::{Topic, finding};
+use support::health_warning::Topic;
 use support::metrics::gauge;
 
 use super::{Clusterd, Condition, REPORTED_AFTER_MS, why_kept_out};
@@ -14,54 +14,54 @@ impl Clusterd {
     /// Returns the most important problem that this node's `clusterd` has, if any.
     pub(super) fn finding(&self, state: &State) -> Option<Finding> {
         if self.is_drained(state) {
-            return Some(finding(Cost::Nothing, "its Samba cannot start while it is drained"));
+            return Some(Topic::Drained.finding("its Samba cannot start while it is drained"));
         }
         let condition = self.condition.borrow();
         let status = match &*condition {
             Condition::Running(status) => status,
-            Condition::Unknown => return Some(finding(Cost::Service, "it is connecting to its clusterd")),
+            Condition::Unknown => return Some(Topic::Clusterd.finding("it is connecting to its clusterd")),
             Condition::Dead => {
                 let text = "its clusterd is not running, so Samba cannot start: see `systemctl status holdfast-clusterd`";
-                return Some(finding(Cost::Service, text));
+                return Some(Topic::Clusterd.finding(text));
             }
         };
         let is_serving = status.is_serving && state.databases().cluster().member(self.replica.id()).is_some();
         let slow = status.peers.iter().find(|peer| peer.silent_ms.max(peer.behind_ms) >= REPORTED_AFTER_MS);
         Some(if let Some(why) = why_kept_out(state, status) {
-            finding(Cost::Service, why)
+            Topic::Clusterd.finding(why)
         } else if let Some(reason) = &status.import_due {
-            finding(Cost::Service, format!("its Samba cannot start: {reason}"))
+            Topic::Clusterd.finding(format!("its Samba cannot start: {reason}"))
         } else if let Some(pb::PeerStatus { node_id, .. }) = slow {
             let text = format!(
                 "its clusterd waits for that of node {node_id}: check that node, and the network between the two"
             );
-            finding(if is_serving { Cost::Protection } else { Cost::Service }, text)
+            if is_serving { Topic::Databases } else { Topic::Clusterd }.finding(text)
         } else if !is_serving {
-            finding(Cost::Service, "its clusterd has not joined the others yet")
+            Topic::Clusterd.finding("its clusterd has not joined the others yet")
         } else if let Some(path) = &status.modified_file {
             let text = format!(
                 "another program has changed or removed {path}: drain the node, and restart holdfast-clusterd, which rebuilds the file"
             );
-            finding(Cost::Protection, text)
+            Topic::Databases.finding(text)
         } else if self.late_ticks.borrow().count_ones() > u64::BITS / 3 {
             let text =
                 "its clusterd is slow, which delays the opens of all nodes: check its load, or drain it";
-            Topic::Slow.finding(Cost::Attention, text)
+            Topic::Slow.finding(text)
         } else if let Some(path) = &status.newer_copy {
             let text = format!(
                 "users, passwords or shares may have gone back: {path} has changes that the cluster lacks. To restore them, run `holdfast databases import --replace {path}` there, which discards the later changes of these databases. Then, or instead, remove that directory"
             );
-            finding(Cost::Attention, text)
+            Topic::Setup.finding(text)
         } else if let Some(warning) = &status.warning {
-            finding(Cost::Attention, warning)
+            Topic::Setup.finding(warning)
         } else if state.databases().bytes() > DATABASE_BYTES_MAX / 5 * 4 {
-            finding(Cost::Attention, "the persistent databases are 80 % full: delete users or id mappings")
+            Topic::Setup.finding("the persistent databases are 80 % full: delete users or id mappings")
         } else if status.version != self.version {
             let text = format!(
                 "its clusterd is still version {}: drain the node, and restart holdfast-clusterd",
                 status.version
             );
-            finding(Cost::Attention, text)
+            Topic::Setup.finding(text)
         } else {
             return None;
         })

@@ -44,6 +44,8 @@ pub struct OwnResults {
     pub reaches: BTreeMap<u64, bool>,
     pub failed_handles: Vec<u64>,
     pub own_handles: BTreeMap<u64, bool>,
+    pub entered_shares: Vec<u64>,
+    pub reclaimed_shares: Vec<u64>,
     /// The shares and mounts that clients of this node use, or have asked for.
     pub demand: BTreeMap<Probe, Demand>,
     pub untried: Option<Untried>,
@@ -66,6 +68,8 @@ pub struct ClusterResults {
     pub is_reached: bool,
     /// The shares whose roots differ between the nodes.
     pub differing_shares: BTreeSet<ShareName>,
+    /// The users who have different Unix ids on the nodes, as subjects of the facts about them.
+    pub differing_users: BTreeSet<String>,
     /// The shares for which each node uses its own local disk.
     pub local_shares: BTreeSet<ShareName>,
     /// The handles whose rehearsal has failed on other nodes.

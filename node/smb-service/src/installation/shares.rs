@@ -202,11 +202,12 @@ impl Shares {
         self.read_soon.notify_one();
     }
 
-    /// The shares that clients have recently tried to enter.
-    pub(crate) fn requested(&self) -> Vec<ShareName> {
+    /// The shares that clients have recently tried to enter, or in which their requests have failed, each
+    /// with the time of the last such request.
+    pub(crate) fn requested(&self) -> Vec<(ShareName, std::time::Instant)> {
         let requested_at = &mut self.known.lock().requested_at;
         requested_at.retain(|_, at| at.elapsed() < REQUESTED_FOR);
-        requested_at.keys().cloned().collect()
+        requested_at.iter().map(|(share, at)| (share.clone(), at.into_std())).collect()
     }
 
     /// For each section that has no fixed path, the roots in which clients of other nodes have handles. The
@@ -247,8 +248,8 @@ impl Shares {
         !unprotected.any(|name| config.section_of(name).map_or(!self.is_complete(), may_be_there))
     }
 
-    /// Records that a client is entering a share. The status then shows the share's problems until they are
-    /// fixed.
+    /// Records that a client is entering a share, or that its request there has failed. The status then shows
+    /// the share's problems until they are fixed.
     pub(crate) fn note_use(&self, share: &ShareName) {
         let mut known = self.known.lock();
         known.requested_at.insert(share.clone(), Instant::now());

@@ -15,11 +15,11 @@ use std::time::Duration;
 use cluster::proposer::Proposer;
 use cluster::service_lease::LeaseInstant;
 use parking_lot::Mutex as SyncMutex;
-use proto::pb::ops::v1::{Cost, Finding};
+use proto::pb::ops::v1::Finding;
 use shim_protocol::NodeSlot;
 use statedb::{Instance, NodeId, NodeState, Owner};
 use support::error_chain::chain;
-use support::health_warning::{Topic, finding};
+use support::health_warning::Topic;
 use support::mounts::MountTable;
 use support::{os, tasks};
 use tokio::sync::{Mutex, watch};
@@ -348,7 +348,7 @@ impl Registrar {
         let release = samba::version::running(&hello.samba_version, &hello.differences);
         let problem = |error| {
             let text = format!("it protects no handle, and serves only while no other node does: {error}");
-            finding(Cost::Protection, format!("{text}; {VERSION_ADVICE}"))
+            Topic::RunningSamba.finding(format!("{text}; {VERSION_ADVICE}"))
         };
         self.context.survey.set(Topic::RunningSamba, release.as_ref().err().map(problem).into());
         let layout = release.ok().map(|release| release.layout);
@@ -703,5 +703,5 @@ fn without_hooks(unbound: &str) -> Option<Finding> {
     let text = format!(
         "smbd does not call {unbound} of libholdfast_tdb.so, so it grants no durable handles: put that library first in LD_PRELOAD, and run `holdfast samba check`"
     );
-    (!unbound.is_empty()).then(|| finding(Cost::Protection, text))
+    (!unbound.is_empty()).then(|| Topic::Library.finding(text))
 }

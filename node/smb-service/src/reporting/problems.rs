@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
-use proto::pb::ops::v1::{Cost, Finding};
+use proto::pb::ops::v1::Finding;
 use statedb::ShareName;
-use support::health_warning::finding;
+use support::health_warning::Topic;
 use tracing::{error, warn};
 
 /// How long a problem is shown after its last report. Problems that persist are reported every second.
@@ -27,8 +27,8 @@ pub struct Problems {
     seen: Mutex<Vec<Seen>>,
     /// The current problems of individual shares.
     in_shares: Mutex<ShareProblems>,
-    /// The most recently refused tree connect for each severity ([`Cost`]).
-    refusals: Mutex<BTreeMap<Cost, Refusal>>,
+    /// The most recently refused tree connect for each topic.
+    refusals: Mutex<BTreeMap<Topic, Refusal>>,
     /// The last time that Samba declined to grant a durable handle.
     not_granted: Mutex<Option<NotGranted>>,
 }
@@ -84,15 +84,21 @@ impl Problems {
         self.seen().iter().map(|seen| seen.problem.clone()).collect()
     }
 
-    /// Returns a message for each problem that affects an individual share.
-    pub fn of_shares(&self) -> Vec<String> {
-        self.in_shares.lock().values().flatten().cloned().collect()
+    /// Returns a finding for each problem that affects an individual share. A section such as `[homes]` has
+    /// other names among its clients, so its problems concern all shares.
+    pub fn of_shares(&self) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        for (share, problems) in &*self.in_shares.lock() {
+            let scope = Some(share).filter(|share| share.as_str() != samba::config::HOMES);
+            findings.extend(problems.iter().map(|problem| Topic::ShareOptions.in_shares(scope, problem)));
+        }
+        findings
     }
 
     /// Records that a tree connect to one of `shares` was refused. The status shows `why` after the words "it
     /// has refused a client because".
-    pub(crate) fn note_refusal(&self, cost: Cost, shares: BTreeSet<ShareName>, why: String) {
-        self.refusals.lock().insert(cost, Refusal { shares, why, at: Instant::now() });
+    pub(crate) fn note_refusal(&self, topic: Topic, shares: BTreeSet<ShareName>, why: String) {
+        self.refusals.lock().insert(topic, Refusal { shares, why, at: Instant::now() });
     }
 
     /// Clears the earlier refusals for a share, because a client has now entered it successfully.
@@ -106,21 +112,21 @@ impl Problems {
         let refusals = self.refusals.lock();
         let recent = refusals.iter().filter(|(_, refusal)| refusal.at.elapsed() < SHOWN_FOR);
         let text = |refusal: &Refusal| format!("it has refused a client because {}", refusal.why);
-        recent.map(|(cost, refusal)| finding(*cost, text(refusal))).collect()
+        recent.map(|(topic, refusal)| topic.in_shares(&refusal.shares, text(refusal))).collect()
     }
 
     pub(crate) fn note_not_granted(&self, share: ShareName) {
         *self.not_granted.lock() = Some(NotGranted { share, at: Instant::now() });
     }
 
-    /// Returns a message if a client recently asked for a durable handle and did not get one. The message is
+    /// Returns a finding if a client recently asked for a durable handle and did not get one. The finding is
     /// dropped once `has_any` says that the share has durable handles.
-    pub fn not_granted(&self, has_any: impl Fn(&ShareName) -> bool) -> Option<String> {
+    pub fn not_granted(&self, has_any: impl Fn(&ShareName) -> bool) -> Option<Finding> {
         let mut last = self.not_granted.lock();
         last.take_if(|NotGranted { share, at }| at.elapsed() >= SHOWN_FOR || has_any(share));
-        last.as_ref().map(|NotGranted { share, .. }| format!(
+        last.as_ref().map(|NotGranted { share, .. }| Topic::NotDurable.in_shares([share], format!(
             "a client of share {share} has asked for a durable handle, and got none: check the options for oplocks and leases, and each \"include\", with `testparm -sv`"
-        ))
+        )))
     }
 
     /// Discards the expired problems, and returns the locked list of the remaining ones.
@@ -154,14 +160,14 @@ mod tests {
         problems.clear();
         assert_eq!((problems.of_shares().len(), problems.of_smbd().len()), (2, 0));
         problems.set_share_problems([of("home", "two")].into());
-        assert_eq!(problems.of_shares(), ["two"]);
+        assert_eq!(problems.of_shares(), [Topic::ShareOptions.in_shares(["home"], "two")]);
     }
 
     #[test]
     fn a_refusal_is_listed_until_a_client_enters_its_share() {
         let problems = Problems::default();
         let share = ShareName::new("data");
-        problems.note_refusal(Cost::Protection, [share.clone()].into(), "why".to_owned());
+        problems.note_refusal(Topic::Reclaim, [share.clone()].into(), "why".to_owned());
         problems.note_entry(&ShareName::new("other"));
         assert_eq!(problems.recent_refusals().len(), 1);
         problems.note_entry(&share);

@@ -236,6 +236,7 @@ pub(super) fn commands() -> Named<Command> {
         ("node-down", node_down(None)),
         ("node-down-silent", node_down(Some(silence))),
         ("observe-placed", observe(ObservationKind::Placed { orphans: 3 })),
+        ("observe-never-durable", observe(ObservationKind::NeverDurable { opens: 3 })),
         ("observe-admitted", observe(ObservationKind::Admitted)),
         ("expire-opens", Command::ExpireOpens),
         ("orphan-opens", Command::OrphanOpens { opens: vec![OPEN, OTHER_OPEN] }),
@@ -279,6 +280,8 @@ pub(super) fn commands() -> Named<Command> {
         ("storage-confirm-fence", change_storage(StorageChange::ConfirmFence { receipt: "receipt".into() })),
         ("storage-abandon-fence", change_storage(StorageChange::AbandonFence)),
         ("storage-forget", change_storage(StorageChange::Forget)),
+        ("stop-node", Command::StopNode { node: NodeId(2) }),
+        ("start-node", Command::StartNode { node: NodeId(2) }),
         ("undrain-node", Command::UndrainNode { node: NodeId(2) }),
         ("report-hook", Command::ReportHook(hook_report())),
         ("upgrade-cluster", change_settings(Some(96), SettingsChange::Upgrade(ClusterVersion(133)))),
@@ -366,7 +369,7 @@ pub(super) fn records() -> Named<Record> {
         first_outstanding: 38,
         responses: [(38, Outcome::Granted), (39, Outcome::Rejected(fenced()))].into(),
         drained_at: None,
-        is_unhealthy: false,
+        drain_cause: statedb::DrainCause::Operator,
         remediation: None,
         fence_target: None,
         storage: None,
@@ -450,7 +453,14 @@ pub(super) fn records() -> Named<Record> {
             "node-fenced-machine",
             Record::Node(NodeId(2), Node { fence_target: Some(with_machine.into()), ..drained.clone() }),
         ),
-        ("node-unhealthy", Record::Node(NodeId(2), Node { is_unhealthy: true, ..drained.clone() })),
+        (
+            "node-unhealthy",
+            Record::Node(NodeId(2), Node { drain_cause: statedb::DrainCause::Unhealthy, ..drained.clone() }),
+        ),
+        (
+            "node-stopped",
+            Record::Node(NodeId(2), Node { drain_cause: statedb::DrainCause::Stop, ..drained.clone() }),
+        ),
         ("node-down", Record::Node(NodeId(2), down)),
         ("share", Record::Share(share(), OWNER)),
         ("directories", Record::Directories(share(), ["/srv/a", "/srv/b"].map(Directory::new).into())),
@@ -670,7 +680,7 @@ fn every_golden_file_decodes_to_its_sample() {
     check_message("AppliedMeta", "meta-unix-origin", &pb::AppliedMeta { unix_origin_ms, ..meta });
 }
 
-fn history_rows() -> [(&'static str, pb::history_record::Row); 8] {
+fn history_rows() -> [(&'static str, pb::history_record::Row); 9] {
     use crate::pb::{events::v1 as events, ops::v1 as ops, smb::v1 as smb};
     use pb::history_record::Row;
     let position = pb::HistoryPosition {
@@ -697,6 +707,8 @@ fn history_rows() -> [(&'static str, pb::history_record::Row); 8] {
     let asked_for = ops::FailoverOpen { is_lost: true, failover: Some(7), ..open.clone() };
     let kind = ops::FailoverStepKind::Placed.into();
     let failover = ops::Failover {
+        never_durable: 0,
+        held: None,
         id: 7,
         died: Some(smb::Owner { node_id: 1, incarnation: 2 }),
         cause: ops::FailoverCause::Drained.into(),
@@ -721,6 +733,10 @@ fn history_rows() -> [(&'static str, pb::history_record::Row); 8] {
         (
             "failover-with-loss",
             Row::Failover(ops::Failover { lost: 18, opens: vec![asked_for], ..failover.clone() }),
+        ),
+        (
+            "failover-never-durable",
+            Row::Failover(ops::Failover { never_durable: 3, held: Some(4), ..failover.clone() }),
         ),
         ("failover", Row::Failover(failover)),
         ("waiting", Row::Waiting(pb::WaitingOpens { failovers: [(1, 7)].into(), claimed: Vec::new() })),

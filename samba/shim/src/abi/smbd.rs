@@ -790,6 +790,7 @@ real! {
     fn smbd_reinit_after_fork(
         messaging: Opaque, events: Events, parent_lives_long: bool, name_before_4_18: *const c_char
     ) -> Status;
+    fn make_session_info_guest(parent: Opaque, session: &mut Opaque) -> Status;
     fn make_session_info_from_username(
         parent: Opaque, name: *const c_char, is_guest: bool, session: &mut Opaque
     ) -> Status;

@@ -75,6 +75,11 @@ pub(super) fn has_new_open(is_wanted: impl Fn(&[u8]) -> bool) -> bool {
     outbox(|outbox| outbox.queue.iter().any(|(report, _)| report.is_new_open && is_wanted(&report.file)))
 }
 
+/// Whether all reports are committed.
+pub(super) fn is_empty() -> bool {
+    outbox(|outbox| outbox.queue.is_empty())
+}
+
 /// Blocks until all reports are committed.
 pub(crate) fn finish() {
     while finish_first() {}

@@ -9,6 +9,7 @@ use std::cell::Cell;
 use std::ffi::{CStr, c_int};
 use std::time::{Duration, Instant};
 
+use super::demand::{self, Outcome};
 use super::tree_connect;
 use crate::abi::status::Status;
 use crate::abi::vfs::{self, Handle};
@@ -50,6 +51,7 @@ fn hold_back_in(directory: &CStr, error: c_int) {
             if began.elapsed() >= HELD_FOR {
                 return GAVE_UP_AT.set(Some(Instant::now()));
             }
+            demand::note(Outcome::Failed);
             std::thread::sleep(POLL_INTERVAL);
         }
     });
@@ -81,11 +83,17 @@ extern "C" fn map_nt_error_from_unix(error: c_int) -> Status {
 /// over. Other errors are delayed in `map_nt_error_from_unix`, but Samba does not call that function if it
 /// cannot enter the share: it simply responds with ACCESS_DENIED.
 pub(super) unsafe extern "C" fn chdir(handle: Handle, directory: smbd::Name) -> c_int {
+    if let Some(conn) = handle.conn() {
+        demand::enter(conn);
+    }
     // SAFETY: the caller's arguments are passed through.
     let result = unsafe { vfs::smb_vfs_call_chdir(handle.next(), directory) };
     if result != 0 {
         super::impersonation::note_errno();
         hold_back_in(directory.path(), errno());
+        if tree_connect::any_protected() {
+            keeping_errno(|| demand::note(Outcome::Failed));
+        }
     }
     result
 }

@@ -16,6 +16,10 @@ use crate::abi::{Opaque, errno, release};
 
 const FILE_READ_DATA: u32 = 0x1;
 
+/// The SID of an anonymous logon, and the end of that of the account Guest (MS-DTYP 2.4.2.4).
+const ANONYMOUS: &[u8] = b"S-1-5-7";
+const GUEST: &[u8] = b"-501";
+
 pub(super) fn c_string(bytes: &[u8]) -> Result<CString, Status> {
     CString::new(bytes).map_err(|_| status::INVALID_PARAMETER)
 }
@@ -151,6 +155,7 @@ pub(super) fn session_of(
     known_uid: u32,
 ) -> Result<(Opaque, CString), Status> {
     let groups = groups::decode(groups_of_logon.unwrap_or_default()).ok_or(status::INVALID_PARAMETER)?;
+    let is_guest = owner == ANONYMOUS || (owner.starts_with(b"S-1-5-21-") && owner.ends_with(GUEST));
     let owner = c_string(owner)?;
     let mut sid = Sid::default();
     let mut uid = known_uid;
@@ -160,6 +165,10 @@ pub(super) fn session_of(
     // SAFETY: the strings are C strings, and the output pointers are writable. `getpwuid` is safe to call
     // because no other thread of this process looks up users.
     unsafe {
+        if is_guest {
+            checked(smbd::make_session_info_guest(parent, &mut session))?;
+            return Ok((session, CString::default()));
+        }
         if !(token::dom_sid_parse(owner.as_ptr(), &mut sid) && token::sid_to_uid(&sid, &mut uid)) {
             uid = Some(known_uid).filter(|uid| *uid != 0).ok_or(status::NO_SUCH_USER)?;
         }

@@ -10,6 +10,7 @@
 //! even PAM's account check resets the user's count of failed logons. It also does not load the VFS modules
 //! in [`OBSERVING_MODULES`].
 
+use std::cell::Cell;
 use std::ffi::{CStr, CString, OsStr, c_char, c_int};
 use std::net::IpAddr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -44,6 +45,11 @@ const OBSERVING_MODULES: [&str; 5] = ["audit", "extd_audit", "full_audit", "time
 
 const NOT_ADMITTED: &str =
     "the share does not admit its user: check \"valid users\", \"invalid users\" and `sharesec --view-all`";
+
+thread_local! {
+    /// See [`Rehearsal::is_user_only`].
+    static IS_USER_ONLY: Cell<bool> = const { Cell::new(false) };
+}
 
 /// Interposes the start of the event loop, and schedules the rehearsals if the client may be the sidecar. At
 /// this point the process has read `smb.conf` and admitted the client's address.
@@ -92,8 +98,11 @@ fn run() {
 
 /// Whether a rehearsal omits `entry` from the share's `vfs objects`. `entry` is a VFS module's name or path,
 /// with an optional argument. A module that is not installed stays in the list, so that the rehearsal fails
-/// just as a tree connect would.
+/// just as a tree connect would. A rehearsal that stays outside the storage omits all modules.
 pub(super) fn leaves_out(entry: &CStr) -> bool {
+    if IS_USER_ONLY.get() {
+        return true;
+    }
     let entry = entry.to_string_lossy();
     let module = Path::new(entry.split(':').next().unwrap_or_default());
     // SAFETY: the result is a C string that Samba keeps.
@@ -134,6 +143,8 @@ fn rehearse(
     let root = job.has_fixed_path.then(configured).filter(is_expanded).unwrap_or(&directory);
     details.has_other_path =
         Path::new(OsStr::from_bytes(root.to_bytes())) != Path::new(OsStr::from_bytes(&job.directory));
+    let root = if job.is_user_only { c"/" } else { root };
+    IS_USER_ONLY.set(job.is_user_only);
     let enter = || connect_unchecked(frame, share, root, session);
     let mut entered = enter();
     // Retry as the user, because root has no privileges on some storage, such as NFS with root_squash.
@@ -150,7 +161,11 @@ fn rehearse(
     if let Ok(conn) = entered
         && session != system
     {
-        return reclaim_as(conn, session, job, &directory);
+        let token = reclaim_as(conn, session, job, &directory).inspect_err(|_| {
+            result.is_empty = moved_file::entries(conn, "".as_ref(), 3).is_ok_and(|all| all.is_empty());
+        })?;
+        result.root = token.into();
+        return Ok(());
     }
     if entered.is_ok_and(|conn| !conn.bypasses_kernel()) {
         details.resolved = std::env::current_dir().unwrap_or_default().into_os_string().into_vec();
@@ -226,8 +241,8 @@ fn describe_root(conn: Conn, result: &mut Rehearsed) -> Result<(), c_int> {
 
 /// Rehearses a reclaim as the handle's user. This repeats the access checks that Samba makes for a tree
 /// connect. It also repeats the checks in Samba's `vfs_default_durable_reconnect`, except those that need the
-/// open's database records.
-fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) -> Result<(), String> {
+/// open's database records. Returns the Unix ids with which the file would be opened.
+fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) -> Result<String, String> {
     let client = client_of(job);
     let path =
         RelativePath::new(&job.path).ok_or("its recorded path leaves the share")?.as_c_str().to_owned();
@@ -271,9 +286,27 @@ fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) ->
         (false, true) => libc::O_WRONLY,
         (true, true) => libc::O_RDWR,
     };
-    let open = || if job.path.is_empty() { Ok(()) } else { try_open(conn, job, directory, &path, flags) };
+    let open = || {
+        if !job.path.is_empty() && !job.is_user_only {
+            try_open(conn, job, directory, &path, flags)?;
+        }
+        Ok(unix_ids())
+    };
     as_user(conn, session, open)
         .map_err(|_| "its \"force user\" or \"force group\" is unknown: see `getent`")?
+}
+
+/// Describes the effective user and groups of this thread.
+fn unix_ids() -> String {
+    // SAFETY: the buffer has room for the number of groups that is passed with it.
+    let (uid, gid, mut groups) = unsafe {
+        let mut groups = vec![0; usize::try_from(libc::getgroups(0, ptr::null_mut())).unwrap_or(0)];
+        libc::getgroups(c_int::try_from(groups.len()).unwrap_or(0), groups.as_mut_ptr());
+        (libc::geteuid(), libc::getegid(), groups)
+    };
+    groups.sort_unstable();
+    let groups = String::from_iter(groups.iter().map(|group| format!("\ngroup {group}")));
+    format!("uid {uid}\ngid {gid}{groups}")
 }
 
 /// Whether the share's `veto files` matches a component of `path` (smb.conf(5)). Samba applies that option

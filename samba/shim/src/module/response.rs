@@ -13,6 +13,7 @@ use std::rc::Rc;
 use durability::{Errno, Wait};
 use shim_protocol::{HandleState, Request};
 
+use super::demand::{self, Outcome};
 use super::driver::{self, Effects, hold_output};
 use super::pending::{Hold, Response};
 use super::{create_file, files, locks, lookups, reclaim, sticky_time, tree_connect, without_module};
@@ -23,8 +24,12 @@ use crate::abi::{tevent, version};
 use crate::connection::{self, deferred, outbox};
 use crate::self_fence::{self, instance};
 
+/// The statuses with which a working file system ends a listing or a file: NO_MORE_FILES and END_OF_FILE.
+const ROUTINE: [Status; 2] = [0x8000_0006, 0xC000_0011];
+
 const TREE_CONNECT: &CStr = c"struct smbd_smb2_tree_connect_state";
 const PREVIOUS_SESSION: &CStr = c"struct smb2srv_session_close_previous_state";
+const SESSION_SETUP: &CStr = c"struct smbd_smb2_session_setup_state";
 const CREATE: &CStr = c"struct smbd_smb2_create_state";
 const CLOSE: &CStr = c"struct smbd_smb2_close_state";
 const READ: &CStr = c"struct smbd_smb2_read_state";
@@ -110,6 +115,9 @@ unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const
 fn begin_response(request: tevent::Request, kind: &CStr, has_succeeded: bool) -> Option<Rc<Response>> {
     if !ABOUT_FILES.contains(&kind) {
         return None;
+    }
+    if has_succeeded {
+        demand::note(Outcome::Served);
     }
     // Such a request stays incomplete until its response is released.
     let takes_error = has_succeeded && ABOUT_DATA.contains(&kind);
@@ -212,6 +220,11 @@ unsafe extern "C" fn _tevent_req_nterror(
     } else if kind == LOCK && files::all(|files| !files.is_empty()) {
         // SAFETY: `kind` is the type of the request's state.
         unsafe { locks::report_before_response(request) };
+    }
+    if kind == SESSION_SETUP && instance::current().is_some() {
+        demand::note(Outcome::LoggingOn);
+    } else if ABOUT_FILES.contains(&kind) && !ROUTINE.contains(&status) {
+        demand::note(Outcome::Failed);
     }
     end_without_module(kind, false);
     let has_shares = || tree_connect::any() || without_module::has_shares();

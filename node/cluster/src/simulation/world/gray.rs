@@ -269,6 +269,7 @@ fn report(raft: &RaftNode) -> NodeReport {
     NodeReport {
         applied_index: raft.applied().borrow().map(|applied| applied.index),
         findings: raft.health.findings(),
+        proofs: raft.health.proofs(),
         is_learner: raft.membership().is_learner(),
         ..NodeReport::default()
     }

@@ -4,6 +4,7 @@
 //! state. The opens are then read in batches, at the caller's pace. A listing is not a snapshot: it omits
 //! opens that were closed meanwhile, and may miss new ones.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 use tonic::Status;
 use tracing::debug;
+use verdict::prediction::Servers;
 
 /// The maximum number of opens in one message. A typical open is 400 bytes long. Reading this many opens
 /// blocks the state machine for less than a millisecond.
@@ -37,6 +39,24 @@ pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The messages of a listing.
 pub(super) type Messages = mpsc::Receiver<Result<pb::HandlesResponse, Status>>;
+
+/// What is needed to predict the fate of the listed opens. It is collected once for a listing.
+#[derive(Debug, Default)]
+pub(super) struct Predictor {
+    pub(super) servers: Servers,
+    pub(super) outlooks: BTreeMap<ShareName, pb::Outlook>,
+}
+
+impl Predictor {
+    fn predict(&self, state: &State, open: &Open) -> pb::Prediction {
+        let has_other_open = || state.opens_of_file(open.description.file).nth(1).is_some();
+        let outlook = self.outlooks.get(&open.description.share).copied().unwrap_or(pb::Outlook::Unverified);
+        pb::Prediction {
+            survival: self.servers.predict(open, has_other_open).into(),
+            outlook: outlook.into(),
+        }
+    }
+}
 
 /// Starts listings, and limits their number.
 #[derive(Clone, Debug)]
@@ -59,7 +79,12 @@ impl Listings {
     /// # Errors
     ///
     /// Fails if too many listings are running.
-    pub(super) fn begin(&self, is_viewer: bool, request: pb::HandlesRequest) -> Result<Messages, Status> {
+    pub(super) fn begin(
+        &self,
+        is_viewer: bool,
+        request: pb::HandlesRequest,
+        predictor: Predictor,
+    ) -> Result<Messages, Status> {
         let place_in = |room: &Arc<Semaphore>| {
             Arc::clone(room).try_acquire_owned().map_err(|_| {
                 Status::resource_exhausted("too many listings are already running: try again later")
@@ -67,7 +92,7 @@ impl Listings {
         };
         let room = (place_in(&self.room)?, is_viewer.then(|| place_in(&self.room_of_viewers)).transpose()?);
         let (messages, receiver) = mpsc::channel(1);
-        tasks::spawn_reader(list(self.clone(), request, messages, room));
+        tasks::spawn_reader(list(self.clone(), request, predictor, messages, room));
         Ok(receiver)
     }
 }
@@ -94,6 +119,7 @@ fn filter(request: pb::HandlesRequest) -> impl Fn(&Open) -> bool + Clone + Send 
 async fn list(
     Listings { raft, read_within, .. }: Listings,
     request: pb::HandlesRequest,
+    predictor: Predictor,
     messages: mpsc::Sender<Result<pb::HandlesResponse, Status>>,
     room: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
 ) {
@@ -117,11 +143,13 @@ async fn list(
     };
     let mut left = ids.iter();
     while !left.as_slice().is_empty() {
-        let (now, opens) = raft.read(|state| {
+        let (now, opens, predictions) = raft.read(|state| {
             let mut opens = Vec::new();
+            let mut predictions = Vec::new();
             let mut len = 0;
             for id in left.by_ref().take(OPENS_PER_MESSAGE) {
                 let Some(open) = state.open(*id).filter(|open| is_meant(open)) else { continue };
+                predictions.push(predictor.predict(state, open));
                 let open = smb::Open::from(&without_image(open));
                 len += open.encoded_len();
                 opens.push(open);
@@ -129,10 +157,14 @@ async fn list(
                     break;
                 }
             }
-            (state.now(), opens)
+            (state.now(), opens, predictions)
         });
-        let message =
-            pb::HandlesResponse { opens, now_ms: now.0, unix_origin_ms: raft.applied.unix_origin_ms() };
+        let message = pb::HandlesResponse {
+            opens,
+            predictions,
+            now_ms: now.0,
+            unix_origin_ms: raft.applied.unix_origin_ms(),
+        };
         let Ok(is_sent) = timeout(read_within, messages.send(Ok(message))).await.map(|sent| sent.is_ok())
         else {
             debug!("aborting a listing: the caller stopped reading");

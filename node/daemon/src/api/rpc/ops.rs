@@ -17,26 +17,30 @@ use proto::pb::ops::v1 as pb;
 use proto::pb::ops::v1::change_nodes_request::Change;
 use proto::pb::ops::v1::ops_server::{Ops, OpsServer};
 use statedb::{
-    ChangeSettings, Command, DurableFileId, Millis, NodeId, Outcome, Rejection, RemediationLimit, Settings,
-    State, StorageChange, StorageState,
+    ChangeSettings, Command, DrainCause, DurableFileId, Millis, NodeId, Outcome, Rejection, RemediationLimit,
+    Settings, ShareName, State, StorageChange, StorageState,
 };
 use steering::public_addresses;
 use support::config::is_loopback;
 use support::health_warning::Topic;
-use support::os::unix_ms;
+use support::os::{self, unix_ms};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
-use verdict::drain::Checks;
+use verdict::drain::{Checks, Losses};
+use verdict::prediction::is_lost_in_drain;
 
 use super::REQUEST_LEN_MAX;
-use super::listing::{Listings, READ_TIMEOUT, without_image};
+use super::listing::{Listings, Predictor, READ_TIMEOUT, without_image};
 use crate::api::parts::Parts;
 
 /// The maximum number of events, and likewise of reclaim attempts, that are returned to
 /// `holdfast handles explain`. Without a limit, any SMB client could inflate the response by repeatedly
 /// trying to reclaim the handle.
 const EXPLAINED_MAX: usize = 100;
+
+/// The maximum number of opens that the checks before a drain name.
+const ENDANGERED_MAX: usize = 100;
 
 /// The service for operators.
 #[derive(Clone, Debug)]
@@ -64,6 +68,25 @@ impl OpsService {
             return self.raft.peer_client().non_durable_opens(node).await;
         }
         timeout(REPORT_ON_OPENS_TIMEOUT, self.parts.non_durable_opens()).await.ok().flatten()
+    }
+
+    /// Finds the opens of a node that a drain would or might lose. Only the fields about those are set.
+    async fn endangered_opens(&self, node: NodeId) -> pb::DrainNodeResponse {
+        let (servers, opens) = (self.parts.servers(), self.raft.read(State::copy_opens));
+        let find = move || {
+            let mut found = pb::DrainNodeResponse::default();
+            for (open, survival) in servers.predict_all(&opens) {
+                let is_here = open.connected_through().is_some_and(|owner| owner.node == node);
+                let Some(is_lost) = is_lost_in_drain(survival).filter(|_| is_here) else { continue };
+                found.lost_opens += u64::from(is_lost);
+                if found.endangered.len() < ENDANGERED_MAX {
+                    found.endangered.push((&without_image(open)).into());
+                    found.reasons.push(survival.into());
+                }
+            }
+            found
+        };
+        os::run_blocking(find).await
     }
 
     /// The notes of `holdfast status`: information that requires no action.
@@ -200,16 +223,19 @@ impl Ops for OpsService {
         if request.into_inner().with_reports {
             self.parts.exchange_reports().await;
         }
+        self.parts.count_opens_afresh().await;
         let verdict = if is_node { self.parts.verdict_without_accounts() } else { self.parts.verdict() };
         let is_protected = verdict.is_protected();
         let summary = verdict.summary();
+        let severity = verdict.severity();
         let has_quorum = verdict.has_quorum;
         let upgrade = self.upgrade_in_progress(&verdict.nodes);
         let warnings = verdict.warnings().map(|found| found.text.clone()).collect();
         let notes = self.raft.read(|state| self.notes(state)).into_iter().chain(upgrade);
-        let notes = notes.map(|text| Topic::Settings.finding(pb::Cost::Nothing, text));
+        let notes =
+            notes.map(|text| pb::Finding { level: pb::Level::Note.into(), ..Topic::Settings.finding(text) });
         let findings = Vec::from_iter(notes.chain(verdict.findings));
-        let notes = findings.iter().filter(|found| found.cost() == pb::Cost::Nothing);
+        let notes = findings.iter().filter(|found| found.level() == pb::Level::Note);
         let notes = notes.map(|found| found.text.clone()).collect();
         let raft = self.raft.status();
         let quorum_age_ms = self.raft.last_quorum_acked().map(|acked| Millis::from(acked.elapsed()).0);
@@ -228,14 +254,10 @@ impl Ops for OpsService {
             opens: state.opens_len() as u64,
             disconnected_opens: state.disconnected_len() as u64,
             nodes: verdict.nodes,
-            shares: state
-                .shares()
-                .map(|(share, serving)| pb::ShareStatus {
-                    share: share.to_string(),
-                    owner: Some(serving.into()),
-                    opens: state.opens_in_share(share) as u64,
-                })
-                .collect(),
+            shares: verdict.shares,
+            open_files: Some(verdict.open_files),
+            waits: verdict.waits,
+            severity,
             warnings,
             condition: verdict.condition.into(),
             is_protected,
@@ -323,7 +345,8 @@ impl Ops for OpsService {
     }
 
     async fn drain_node(&self, request: Request<pb::DrainNodeRequest>) -> RpcResult<pb::DrainNodeResponse> {
-        let pb::DrainNodeRequest { node_id, dry_run, force, opens_are_checked } = request.into_inner();
+        let pb::DrainNodeRequest { node_id, dry_run, force, opens_are_checked, for_stop } =
+            request.into_inner();
         let id = NodeId(node_id);
         // Finding the non-durable opens takes seconds on a busy node, so a forced drain skips it.
         let looks_for_opens = !force && !opens_are_checked;
@@ -331,11 +354,15 @@ impl Ops for OpsService {
         // Search for opens and fetch the reports concurrently. Otherwise a slow node would make the caller
         // wait for two timeouts in a row.
         let (non_durable_opens, ()) = tokio::join!(search, self.parts.exchange_reports());
-        let nodes = self.parts.verdict().nodes;
-        let checked_opens =
+        self.parts.count_opens_afresh().await;
+        let endangered = if looks_for_opens { self.endangered_opens(id).await } else { Default::default() };
+        let verdict = self.parts.verdict();
+        let non_durable =
             if looks_for_opens { non_durable_opens.as_ref().map(|opens| opens.number) } else { Some(0) };
-        let Checks { warnings, notes, targets } = Checks::of(&nodes, node_id, checked_opens);
-        let opens = nodes.iter().find(|node| node.node_id == node_id).map_or(0, |node| node.opens);
+        let losses = Losses { non_durable, durable: endangered.lost_opens };
+        let Checks { warnings, notes, targets } = Checks::of(&verdict, node_id, losses);
+        let opens = verdict.nodes.iter().find(|node| node.node_id == node_id).map_or(0, |node| node.opens);
+        let cause = if for_stop { DrainCause::Stop } else { DrainCause::Operator };
         let answer = self.raft.read(|state| {
             let node =
                 state.node(id).ok_or_else(|| Status::not_found(Rejection::NodeNotFound(id).to_string()))?;
@@ -343,17 +370,23 @@ impl Ops for OpsService {
             Ok::<_, Status>(pb::DrainNodeResponse {
                 warnings,
                 notes,
-                drain: node.drained_at.filter(|_| !node.is_unhealthy),
+                drain: node.drained_at.filter(|_| node.drain_cause == cause),
                 opens,
                 shares: shares.map(|(share, _)| share.to_string()).collect(),
                 targets,
                 non_durable_opens,
+                ..endangered
             })
         })?;
         if dry_run || answer.drain.is_some() || !(force || answer.warnings.is_empty()) {
             return Ok(Response::new(answer));
         }
-        self.carry_out(Command::DrainNode { node: id }).await?;
+        self.carry_out(if for_stop {
+            Command::StopNode { node: id }
+        } else {
+            Command::DrainNode { node: id }
+        })
+        .await?;
         let drain = self.raft.read(|state| state.node(id).and_then(|node| node.drained_at));
         Ok(audited(pb::DrainNodeResponse { drain, ..answer }, format!("node_id={id} drained=true")))
     }
@@ -384,11 +417,17 @@ impl Ops for OpsService {
         &self,
         request: Request<pb::UndrainNodeRequest>,
     ) -> RpcResult<pb::UndrainNodeResponse> {
-        let id = NodeId(request.into_inner().node_id);
+        let pb::UndrainNodeRequest { node_id, after_stop } = request.into_inner();
+        let id = NodeId(node_id);
         if self.raft.read(|state| state.node(id).is_none()) {
             return Err(Status::not_found(Rejection::NodeNotFound(id).to_string()));
         }
-        self.carry_out(Command::UndrainNode { node: id }).await?;
+        self.carry_out(if after_stop {
+            Command::StartNode { node: id }
+        } else {
+            Command::UndrainNode { node: id }
+        })
+        .await?;
         Ok(audited(pb::UndrainNodeResponse {}, format!("node_id={id} drained=false")))
     }
 
@@ -521,10 +560,17 @@ impl Ops for OpsService {
 
     async fn failovers(&self, request: Request<pb::FailoversRequest>) -> RpcResult<pb::FailoversResponse> {
         let history = self.raft.applied.history();
-        let failovers = match request.into_inner().id {
+        let mut failovers: Vec<_> = match request.into_inner().id {
             Some(id) => history.failover(id).into_iter().collect(),
             None => history.failovers().collect(),
         };
+        self.raft.read(|state| {
+            for dead in state.awaiting_fence() {
+                // A drain of the same SMB service may be listed too, after its death.
+                let waiting = failovers.iter_mut().find(|failover| failover.died == Some(dead.into()));
+                waiting.into_iter().for_each(|it| it.held = Some(state.open_counts(dead).connected as u64));
+            }
+        });
         Ok(Response::new(pb::FailoversResponse { failovers }))
     }
 
@@ -543,7 +589,11 @@ impl Ops for OpsService {
 
     async fn handles(&self, request: Request<pb::HandlesRequest>) -> RpcResult<Self::HandlesStream> {
         let is_viewer = request.extensions().get().is_some_and(Caller::is_viewer);
-        Ok(Response::new(ReceiverStream::new(self.listings.begin(is_viewer, request.into_inner())?)))
+        let outlook = |share: pb::ShareStatus| (ShareName::new(&share.share), share.outlook());
+        let outlooks = self.parts.verdict().shares.into_iter().map(outlook).collect();
+        let predictor = Predictor { servers: self.parts.servers(), outlooks };
+        let messages = self.listings.begin(is_viewer, request.into_inner(), predictor)?;
+        Ok(Response::new(ReceiverStream::new(messages)))
     }
 }
 

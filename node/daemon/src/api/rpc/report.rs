@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cluster::net::transport::Transport;
-use proto::pb::ops::v1::{self as ops, Cost, Finding, NodeReport, NonDurableOpens};
+use proto::pb::ops::v1::{self as ops, Finding, NodeReport, NonDurableOpens};
 use rustix::fs::statvfs;
 use samba::databases::NonDurableOpen;
 use statedb::{Millis, NodeId};
@@ -39,7 +39,7 @@ const PUBLIC_ADDRESSES: Kind = Kind {
     topic: Topic::Addresses,
     what: "the list of public addresses",
     advice: "make [cluster] public_addresses the same everywhere, and restart the sidecars",
-    cost: Cost::Attention,
+    is_of_shares: false,
     is_complete: true,
 };
 
@@ -50,7 +50,10 @@ static ONE_SEARCH_AT_A_TIME: Semaphore = Semaphore::const_new(1);
 
 impl Parts {
     /// Starts the probes that every node has, with or without Samba.
-    pub(crate) fn start_survey(&self, stop: &CancellationToken) {
+    pub(crate) fn start_survey(self: &Arc<Self>, stop: &CancellationToken) {
+        if self.config.samba.is_some() {
+            tasks::spawn_until(stop, "firewall-facts", crate::api::firewall::watch(Arc::clone(self)));
+        }
         let mut changes = self.addresses.subscribe();
         let survey = Arc::clone(&self.smbd.survey);
         tasks::spawn_until(stop, "address-facts", async move {
@@ -92,11 +95,15 @@ impl Parts {
         let findings = bounded(self.findings());
         let clients = self.smb_service.get().and_then(|service| service.clients());
         let own = self.smbd.rehearsals.own.borrow();
-        let demand = |probe: &Probe| match probe.is_of_storage() {
-            true => own.demand.get(probe).copied().unwrap_or_default(),
-            false => Demand::InUse,
+        let checks = &self.smbd.checks;
+        let demand = |probe: &Probe| match probe {
+            Probe::Mount(_) | Probe::Share(_) => own.demand.get(probe).copied().unwrap_or_default(),
+            Probe::Logon => Demand { is_in_use: true, is_felt: checks.has_recent_request(probe) },
+            // The requests that such a fault keeps out never reach `smbd`.
+            _ => Demand { is_in_use: true, is_felt: true },
         };
         let service = self.smb_service.get();
+        let layout = service.and_then(|service| service.layout());
         let lease = self.smbd.replica.timeouts().now().self_fence_after();
         let lease_pauses = self.smbd.lease.pauses().report(lease);
         NodeReport {
@@ -116,11 +123,11 @@ impl Parts {
             canary_age_ms: self.raft.canaries.age().map(|age| Millis::from(age).0),
             is_learner: self.raft.membership().is_learner(),
             emptied_for: service.map(|service| service.emptied_for()),
-            proofs: self.proofs(),
+            proofs: [self.smbd.survey.proofs(), self.raft.health.proofs()].concat(),
             storage_moves: own.storage_moves,
             smb_address: own.smb_address.map(|address| address.to_string()).unwrap_or_default(),
             reaches: own.reaches.clone(),
-            checks: self.smbd.checks.report(Instant::now(), demand).into_iter().map(Into::into).collect(),
+            checks: checks.report(Instant::now(), demand).into_iter().map(Into::into).collect(),
             clients: clients.unwrap_or(0) as u64,
             // Right after a restart of the sidecar, the clients are unknown. Assume that a running `smbd` has
             // some.
@@ -135,6 +142,16 @@ impl Parts {
             key_id: self.smbd.replica.authenticator().key_id(),
             smb_conf_age_ms: Millis::from(smb_conf_age).0,
             lease_pauses,
+            entered_shares: own.entered_shares.clone(),
+            reclaimed_shares: own.reclaimed_shares.clone(),
+            has_clusterd: self.smbd.clusterd.is_some(),
+            has_storage: self.config.storage.is_some(),
+            has_dfs: self.config.samba.as_ref().is_some_and(|samba| samba.dfs.is_some()),
+            settled_addresses: self.own_addresses.settled().iter().map(ToString::to_string).collect(),
+            serves_requests: checks.has_recent_request(&Probe::Network),
+            non_durable_count: service.map_or(0, |service| service.non_durable_count()),
+            needs_sole_open: layout.is_some_and(|layout| !layout.reclaims_beside_other_opens),
+            closes_locked_opens: layout.is_some_and(|layout| !layout.keeps_locks_without_write_caching),
         }
     }
 
@@ -144,60 +161,42 @@ impl Parts {
             .then(|| format!("it has not rehearsed {} yet", untried.what))
     }
 
-    fn proofs(&self) -> Vec<ops::Proof> {
-        let topics = [Topic::Reach, Topic::Winbindd, Topic::Share, Topic::Reclaim, Topic::Monitor];
-        let topics = topics.into_iter().chain(self.config.storage.as_ref().map(|_| Topic::Fence));
-        let canary = self.raft.canaries.age().map(|age| Millis::from(age).0).map(|ms| ops::Proof {
-            step: Topic::Commit.step().into(),
-            tried_ms_ago: ms,
-            worked_ms_ago: Some(ms),
-            ..ops::Proof::default()
-        });
-        topics.filter_map(|topic| self.smbd.survey.proof(topic)).chain(canary).collect()
-    }
-
-    /// Collects the findings of all components, and assigns each its severity (`Cost`). [`verdict`] evaluates
-    /// them.
+    /// Collects the findings of all components. [`verdict`] evaluates them.
     fn findings(&self) -> Vec<Finding> {
-        use Cost::{Attention, Protection, Service};
-
         let smbd = &self.smbd;
         let of = Vec::from_iter::<Option<String>>;
-        let is_starting = self.config.samba.is_some() && !smbd.survey.has(Topic::SmbConf);
         let has_opens = |share: &_| self.raft.read(|state| state.opens_in_share(share) > 0);
         let strangers = self.smb_service.get().map(|service| service.strangers()).unwrap_or_default();
         let texts = [
-            (Topic::Unverified, Service, of(is_starting.then(|| "it is still starting".to_owned()))),
-            (Topic::Untried, Attention, of(self.untried())),
-            (Topic::Smbd, Service, smbd.problems.of_smbd()),
-            (Topic::ShareOptions, Protection, smbd.problems.of_shares()),
-            (Topic::Clients, Protection, of(smbd.hanging_request())),
-            (Topic::OtherSmbd, Protection, strangers),
-            (Topic::NotDurable, Protection, smbd.degraded.problems()),
-            (Topic::NotDurable, Protection, of(smbd.problems.not_granted(has_opens))),
-            (Topic::NotDurable, Attention, smbd.degraded.warnings()),
-            (Topic::Disk, Protection, of(self.raft.store().space_problem())),
-            (Topic::Addresses, Attention, self.idle_clients.warnings()),
-            (Topic::Addresses, Attention, self.dfs_warning.get()),
-            (Topic::Addresses, Attention, self.addresses.warnings()),
-            (Topic::Addresses, Attention, self.own_addresses.warnings()),
-            (Topic::Starved, Attention, of(smbd.timer_kills.warning())),
-            (Topic::Hook, Attention, smbd.hooks.warnings()),
-            (Topic::Settings, Attention, of(self.forgotten_upgrade())),
+            (Topic::Untried, of(self.untried())),
+            (Topic::Untried, self.untried_addresses.get()),
+            (Topic::Smbd, smbd.problems.of_smbd()),
+            (Topic::Waiting, of(smbd.hanging_request())),
+            (Topic::OtherSmbd, strangers),
+            (Topic::NotDurable, smbd.degraded.problems()),
+            (Topic::Budget, smbd.degraded.warnings()),
+            (Topic::DiskFull, of(self.raft.store().space_problem())),
+            (Topic::Addresses, self.idle_clients.warnings()),
+            (Topic::Addresses, self.dfs_warning.get()),
+            (Topic::Addresses, self.addresses.warnings()),
+            (Topic::Addresses, self.own_addresses.warnings()),
+            (Topic::Starved, of(smbd.timer_kills.warning())),
+            (Topic::Hook, smbd.hooks.warnings()),
+            (Topic::Setup, of(self.forgotten_upgrade())),
         ];
-        let of_tls = if let Transport::Tls(tls) = &self.transport { tls.findings() } else { Vec::new() };
-        let others = [
-            (Topic::Commit, self.raft.health.findings()),
-            (Topic::Certificate, of_tls),
-            (Topic::Fence, self.storage.findings()),
-            (Topic::Clients, smbd.problems.recent_refusals()),
-        ];
-        let texts = texts
-            .into_iter()
-            .flat_map(|(topic, cost, all)| all.into_iter().map(move |text| topic.finding(cost, text)));
-        let others =
-            others.into_iter().flat_map(|(topic, all)| all.into_iter().map(move |found| topic.mark(found)));
-        others.chain(texts).chain(smbd.survey.findings()).collect()
+        let mut all = self.raft.health.findings();
+        if let Transport::Tls(tls) = &self.transport {
+            all.extend(tls.findings());
+        }
+        all.extend(self.storage.findings());
+        all.extend(smbd.problems.recent_refusals());
+        all.extend(smbd.problems.of_shares());
+        all.extend(smbd.problems.not_granted(has_opens));
+        for (topic, texts) in texts {
+            all.extend(texts.into_iter().map(|text| topic.finding(text)));
+        }
+        all.extend(smbd.survey.findings());
+        all
     }
 
     fn forgotten_upgrade(&self) -> Option<String> {
@@ -226,19 +225,29 @@ impl Parts {
     }
 }
 
-/// Keeps the first [`FINDINGS_MAX`] findings for each combination of id and severity, and replaces the rest
-/// with one finding that refers to the log.
-fn bounded(mut findings: Vec<Finding>) -> Vec<Finding> {
+/// Keeps the first [`FINDINGS_MAX`] findings of each id, and replaces the rest with one finding that concerns
+/// all their shares and refers to the log.
+fn bounded(findings: Vec<Finding>) -> Vec<Finding> {
     let mut counts = BTreeMap::<_, usize>::new();
-    findings.retain_mut(|finding| {
-        let count = counts.entry((finding.id.clone(), finding.cost)).or_default();
+    let mut rests = BTreeMap::<_, Finding>::new();
+    let mut kept = Vec::new();
+    for finding in findings {
+        let count = counts.entry(finding.id.clone()).or_default();
         *count += 1;
-        if *count > FINDINGS_MAX {
-            finding.text = "more findings are in its log".to_owned();
+        if *count <= FINDINGS_MAX {
+            kept.push(finding);
+        } else if let Some(rest) = rests.get_mut(&finding.id) {
+            match rest.shares.is_empty() || finding.shares.is_empty() {
+                true => rest.shares.clear(),
+                false => rest.shares.extend(finding.shares),
+            }
+        } else {
+            let text = "more findings are in its log".to_owned();
+            rests.insert(finding.id.clone(), Finding { text, ..finding });
         }
-        *count <= FINDINGS_MAX + 1
-    });
-    findings
+    }
+    kept.extend(rests.into_values());
+    kept
 }
 
 fn opens_to_pb(opens: &[NonDurableOpen]) -> NonDurableOpens {

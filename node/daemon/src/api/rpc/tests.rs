@@ -416,7 +416,7 @@ async fn a_listing_reads_opens_when_the_caller_needs_them() {
 
     let listings = Listings::new(Arc::clone(&sidecar.raft), wait::LIMIT);
     let all = proto::pb::ops::v1::HandlesRequest::default;
-    let mut messages = listings.begin(false, all()).expect("it is the only one");
+    let mut messages = listings.begin(false, all(), Default::default()).expect("it is the only one");
     let mut listed = Vec::new();
     let first = within(messages.recv()).await.expect("there are opens").expect("a message");
     assert!((first.opens.len() as u64) < OPENS / 3);
@@ -432,21 +432,22 @@ async fn a_listing_reads_opens_when_the_caller_needs_them() {
     assert_eq!(ids.collect::<Vec<_>>(), expected);
 
     let some = proto::pb::ops::v1::HandlesRequest { after: Some(expected[9]), limit: 5, ..all() };
-    let mut messages = listings.begin(false, some).expect("it is the only one");
+    let mut messages = listings.begin(false, some, Default::default()).expect("it is the only one");
     let message = within(messages.recv()).await.expect("there are opens").expect("a message");
     let ids = message.opens.into_iter().map(|open| open.description.expect("each has one").durable_file_id);
     assert_eq!(ids.collect::<Vec<_>>(), expected[10..15]);
     assert!(within(messages.recv()).await.is_none());
 
     // Let viewers start as many listings as they can, and check that an operator can still start one.
-    let of_viewers: Vec<_> =
-        std::iter::repeat_with(|| listings.begin(true, all())).map_while(Result::ok).collect();
+    let of_viewers: Vec<_> = std::iter::repeat_with(|| listings.begin(true, all(), Default::default()))
+        .map_while(Result::ok)
+        .collect();
     assert!(!of_viewers.is_empty());
-    listings.begin(false, all()).expect("there is room");
+    listings.begin(false, all(), Default::default()).expect("there is room");
 
     let read_within = Duration::from_millis(50);
     let listings = Listings::new(Arc::clone(&sidecar.raft), read_within);
-    let mut messages = listings.begin(false, all()).expect("it is the only one");
+    let mut messages = listings.begin(false, all(), Default::default()).expect("it is the only one");
     wait::let_pass("the time limit of a reader", 10 * read_within).await;
     let mut last = None;
     while let Some(message) = within(messages.recv()).await {
@@ -478,7 +479,8 @@ async fn opens_with_many_locks_are_listed_in_messages_that_clients_accept() {
     sidecar.until(|state| state.opens_len() as u64 == OPENS).await;
 
     let listings = Listings::new(Arc::clone(&sidecar.raft), wait::LIMIT);
-    let mut messages = listings.begin(false, Default::default()).expect("it is the only one");
+    let mut messages =
+        listings.begin(false, Default::default(), Default::default()).expect("it is the only one");
     let mut listed = 0;
     while let Some(message) = within(messages.recv()).await {
         let message = message.expect("a message");

@@ -5,23 +5,23 @@ use std::fs;
 use std::time::Instant;
 
 use chrono::DateTime;
-use proto::pb::ops::v1::{Cost, Finding};
+use proto::pb::ops::v1::Finding;
 use samba::CommandError;
 use samba::config::{Domain, SambaConfig};
 use samba::identity::{self, Logon, PasswordOrigin, Tools};
 use support::checks::{CheckResult, Checks, Probe};
 use support::error_chain::chain;
-use support::health_warning::{Kind, Topic, finding};
+use support::health_warning::{Kind, Topic};
 use support::survey::Found;
 
 /// Lets the nodes check that they have the same machine password. They compare when it was set, and a
 /// checksum of the machine SID in `secrets.tdb`. The time also shows which node has the newer password. No
 /// hash of the password is sent, because it would help an attacker to guess the password.
 const MACHINE_PASSWORD: Kind = Kind {
-    topic: Topic::Winbindd,
+    topic: Topic::Identity,
     what: "the machine password of",
     advice: "copy secrets.tdb from the node with the newer one, as docs/operating/active-directory.md says",
-    cost: Cost::Protection,
+    is_of_shares: false,
     is_complete: false,
 };
 pub(super) const ID_MAPPING: Kind = Kind {
@@ -73,15 +73,15 @@ impl Member {
             self.domain_sid = known_sid.or_else(|| self.tools.domain_sid().ok());
         }
         let Ids { uid, gid } = if failure.is_none() { self.newest_ids() } else { Ids::default() };
-        let faults = failure.as_ref().is_some_and(|found| found.cost() == Cost::Service).into();
-        let mut found = Found { faults, ..failure.into() };
-        if let Some((faults, text)) = nss_problem(uid, gid) {
-            found.findings.push(finding(Cost::Protection, text));
-            found.faults = faults;
+        let mut refuses = failure.as_ref().is_some_and(|found| Topic::Winbindd.is_of(found));
+        let mut found = Found::from(failure);
+        if let Some((is_certain, text)) = nss_problem(uid, gid) {
+            found.findings.push(Topic::Domain.finding(text));
+            refuses = is_certain;
         }
         match found.findings.first() {
             None => checks.note(Probe::Logon, began_at, CheckResult::Works, ""),
-            Some(fault) if found.faults > 0 => {
+            Some(fault) if refuses => {
                 checks.note(Probe::Logon, began_at, CheckResult::RefusesNewcomers, &fault.text)
             }
             Some(doubt) => checks.note(Probe::Logon, began_at, CheckResult::Unspecified, &doubt.text),
@@ -112,11 +112,11 @@ impl Member {
             let text = format!(
                 "the users of {name} get their uids from the idmap backend tdb, so each node gives a user another uid: set \"idmap config {name} : backend\" to rid or ad, as docs/operating/active-directory.md says"
             );
-            found.findings.push(finding(Cost::Protection, text));
+            found.findings.push(Topic::Identity.finding(text));
         }
         if domain.changes_password && !self.has_dfs {
             let text = "winbindd will change the machine password, after which logons fail on the other nodes: set \"machine password timeout = 0\", and restart winbindd";
-            found.findings.push(finding(Cost::Attention, text));
+            found.findings.push(Topic::Setup.finding(text));
         }
         match PasswordOrigin::read(&config.private_dir, domain) {
             Ok(origin) => {
@@ -131,7 +131,7 @@ impl Member {
                     "its machine password cannot be compared with that of other nodes: {}",
                     chain(&error)
                 );
-                found.findings.push(finding(Cost::Protection, text));
+                found.findings.push(Topic::Identity.finding(text));
             }
         }
     }
@@ -139,31 +139,31 @@ impl Member {
 
 /// Returns a finding if this domain member cannot log users on.
 fn logon(tools: &Tools) -> Option<Finding> {
-    let (cost, text) = match tools.logon() {
+    let (topic, text) = match tools.logon() {
         Logon::Works => return None,
         Logon::NoWinbindd => (
-            Cost::Service,
+            Topic::Winbindd,
             "winbindd does not answer, so no user of the domain can log on: start winbindd".to_owned(),
         ),
         // An unreachable domain controller does not take the node out of service: all nodes may be affected,
         // and clients that have already logged on are still served.
         Logon::NoDomainController => (
-            Cost::Protection,
+            Topic::Domain,
             "winbindd reaches no domain controller, so logons fail, and the node takes a public address only if no other node does: see `wbinfo --ping-dc`".to_owned(),
         ),
         Logon::Unknown(error) => (
-            Cost::Protection,
+            Topic::Domain,
             format!("it is unknown whether users of the domain can log on ({}): install wbinfo", chain(&error)),
         ),
     };
-    Some(finding(cost, text))
+    Some(topic.finding(text))
 }
 
-/// Checks that NSS can resolve a `uid` or `gid` that winbindd has returned. On failure, returns a fault count
-/// and a message. The count is 1 if logons would fail, and 0 if the check itself could not run.
+/// Checks that NSS can resolve a `uid` or `gid` that winbindd has returned. On failure, returns whether
+/// logons certainly fail, and a message. That is not certain if the check itself could not run.
 ///
 /// Nothing is checked if both ids are `None`, as they are while winbindd is failing.
-fn nss_problem(uid: Option<u32>, gid: Option<u32>) -> Option<(u32, String)> {
+fn nss_problem(uid: Option<u32>, gid: Option<u32>) -> Option<(bool, String)> {
     let (database, id) = uid.map(|uid| ("passwd", uid)).or(gid.map(|gid| ("group", gid)))?;
     let nsswitch = || fs::read_to_string("/etc/nsswitch.conf").unwrap_or_default();
     let cause = match identity::look_up(database, id) {
@@ -182,13 +182,13 @@ fn nss_problem(uid: Option<u32>, gid: Option<u32>) -> Option<(u32, String)> {
                 "it is unknown whether users of the domain can log on ({}): try `getent {database} {id}`",
                 chain(&error)
             );
-            return Some((0, text));
+            return Some((false, text));
         }
     };
     let text = format!(
         "{cause}, so users of the domain cannot log on: install libnss-winbind, and add winbind to passwd and group in /etc/nsswitch.conf"
     );
-    Some((1, text))
+    Some((true, text))
 }
 
 /// Whether an nsswitch.conf(5) takes groups from winbindd, but users only from this machine.

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use proto::pb::ops::v1::{Cost, Finding};
+use proto::pb::ops::v1::Finding;
 use samba::CommandError;
 use samba::config::ShareSection;
 use samba::identity::Tools;
@@ -63,12 +63,12 @@ pub(super) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
             && matches!(users, Users::Unknown)
         {
             let text = format!("it is unknown whether any user can log on: {}", chain(&error));
-            findings.push(Topic::Users.finding(Cost::Attention, text));
+            findings.push(Topic::Setup.finding(text));
         }
         let may_lack_import = has_clusterd && !matches!(users, Users::FoundAt(_));
         let lack = |topic: Topic, text: &str| -> Finding {
             let advice = if may_lack_import { advice_to_import() } else { String::new() };
-            topic.finding(Cost::Protection, format!("{text}{advice}"))
+            topic.finding(format!("{text}{advice}"))
         };
         if matches!(users, Users::Missing) {
             findings.push(lack(Topic::Users, "no user can log on: add one with `smbpasswd -a`"));

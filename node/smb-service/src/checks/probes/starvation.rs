@@ -9,12 +9,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use proto::pb::ops::v1::{Cost, Finding};
+use proto::pb::ops::v1::Finding;
 use rustix::process::Pid;
 use rustix::thread::sched_getaffinity;
 use shim_protocol::proc_stat;
 use support::cgroup;
-use support::health_warning::finding;
+use support::health_warning::Topic;
 
 use crate::context::Context;
 
@@ -89,17 +89,17 @@ impl Priority {
 }
 
 fn judge(priority: Priority, limit: impl FnOnce() -> Option<f64>) -> Option<Finding> {
-    let (cost, rest) = match priority {
+    let (topic, rest) = match priority {
         Priority::RealTime => return None,
         Priority::Raised => {
-            (Cost::Nothing, "no real-time priority, so a load far above the limit can disconnect clients")
+            (Topic::Advice, "no real-time priority, so a load far above the limit can disconnect clients")
         }
         Priority::Ordinary => (
-            Cost::Attention,
+            Topic::CpuLimit,
             "cannot raise its priority, so the lease's timer can disconnect busy clients: remove the limit, or restart smbd with the capability SYS_NICE",
         ),
     };
-    Some(finding(cost, format!("smbd has a CPU limit of {:.2} cores and {rest}", limit()?)))
+    Some(topic.finding(format!("smbd has a CPU limit of {:.2} cores and {rest}", limit()?)))
 }
 
 /// Finds the `/proc` directory of a process's self-fence thread.
@@ -123,11 +123,15 @@ mod tests {
     #[test]
     fn only_a_limit_without_a_raised_priority_is_a_warning() {
         for (field, expected) in
-            [(-2, None), (0, Some(Cost::Nothing)), (15, Some(Cost::Attention)), (20, Some(Cost::Attention))]
+            [(-2, None), (0, Some(Topic::Advice)), (15, Some(Topic::CpuLimit)), (20, Some(Topic::CpuLimit))]
         {
             let stat = format!("9 (holdfast-fence) S 4 5 6 7 8 9 10 11 12 13 14 15 16 17 {field} 19 20");
             let priority = Priority::parse(&stat).unwrap();
-            assert_eq!(judge(priority, || Some(0.5)).map(|found| found.cost()), expected, "{priority:?}");
+            assert_eq!(
+                judge(priority, || Some(0.5)).and_then(|found| Topic::named(&found.id)),
+                expected,
+                "{priority:?}"
+            );
             assert_eq!(judge(priority, || None), None);
         }
     }

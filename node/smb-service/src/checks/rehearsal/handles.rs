@@ -6,23 +6,42 @@
 //!
 //! If a handle fails here, the node that holds it rehearses it too. If it fails there as well, the problem
 //! lies with that one handle. Otherwise the problem lies with this node.
+//!
+//! # CephFS
+//!
+//! A mount that has looked up a file keeps capabilities for its directories, and cannot be told to return
+//! them. If its machine dies, changes in those directories wait for the fence. So on a CephFS mount, only the
+//! node that holds a handle looks for its file. The others check the user's access to the share, and all
+//! compare the user's Unix ids. With the same ids on the same file system, they would get the same result. If
+//! the ids differ, they look for the file too.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use cluster::replica::Replica;
-use proto::pb::ops::v1::{Cost, Finding};
+use proto::pb::ops::v1::{Facts, Finding};
 use samba::OpenImage;
-use samba::config::{SambaConfig, ShareSection};
+use samba::config::SambaConfig;
 use samba::records::file_key;
 use shim_protocol::{NOT_OFFERED, Rehearsal};
 use statedb::{CopiedOpens, Directory, DurableFileId, NodeId, Open, OpenDescription, ShareName, Sid};
-use support::health_warning::{Topic, finding};
+use support::health_warning::{Kind, Topic};
+use support::mounts::{Mount, Mounts};
 
 use super::job::{Job, Urgency};
 use crate::process::file_state;
+
+/// Lets the nodes compare the uid and the groups with which they would open a user's files.
+pub const UNIX_IDS: Kind = Kind {
+    topic: Topic::Settings,
+    what: "the Unix identity of user",
+    advice: "compare `id` for that user",
+    is_of_shares: false,
+    is_complete: false,
+};
 
 /// The maximum number of routine jobs that wait for their turn.
 const ROUTINE_MAX: usize = 4;
@@ -51,16 +70,32 @@ struct User {
     share: ShareName,
     sid: Sid,
     writes: bool,
+    /// Whether the user's handles on this node are meant, and not those on other nodes.
+    is_here: bool,
 }
 
 impl User {
-    fn of(open: &OpenDescription) -> Self {
+    fn of(open: &OpenDescription, is_here: bool) -> Self {
         Self {
             share: open.share.clone(),
             sid: open.durable_owner.clone(),
             writes: open.granted_access.0 & WRITES != 0,
+            is_here,
         }
     }
+
+    /// The subject of the user's [`UNIX_IDS`].
+    fn subject(&self) -> String {
+        format!("{} in share {}", self.sid.0, self.share)
+    }
+}
+
+/// What determines how a handle is rehearsed.
+pub(super) struct Surroundings<'a> {
+    pub(super) config: &'a SambaConfig,
+    pub(super) mounts: &'a Mounts,
+    /// The subjects of the [`UNIX_IDS`] that differ between the nodes.
+    pub(super) differing_users: &'a BTreeSet<String>,
 }
 
 /// A handle that could be tried next.
@@ -83,11 +118,57 @@ struct HandleJob {
     job: Job,
     user: User,
     /// Whether this node holds the handle, and rehearses it only because it has failed on another node.
-    is_own: bool,
+    is_asked: bool,
+    /// Whether the share's root depends on the user.
+    has_own_root: bool,
+    /// Whether the share may come from an `include` for this user. `smbd` never forgets such a share, so the
+    /// job needs a process that has not read the files of other users.
+    needs_new_process: bool,
     failing_since: Option<Instant>,
 }
 
 impl HandleJob {
+    /// Returns `None` if the open has no valid copy of Samba's records.
+    fn new(open: &OpenDescription, is_here: bool, urgency: Urgency, here: &Surroundings<'_>) -> Option<Self> {
+        let image = OpenImage::decode(&open.image).ok()?;
+        let user = User::of(open, is_here);
+        let directory = &image.cookie().service_path;
+        let section = here.config.section_of(&open.share);
+        let has_own_root = section.is_some_and(|section| !section.has_fixed_path());
+        let may_be_included =
+            section.is_none_or(|section| section.name != open.share) && here.config.has_client_includes();
+        // A share from an `include` has its own path, even if `[homes]` would answer to its name too.
+        let has_included_path = may_be_included
+            && section.is_some_and(|it| it.path.as_os_str().is_empty() || !it.may_be_at(directory));
+        let root = Path::new(directory);
+        let mount = here.mounts.lasting_of(root);
+        let is_on_cephfs =
+            mount.is_some_and(Mount::is_cephfs) && here.mounts.lasting_of(&root.join(&*open.path)) == mount;
+        let spares_directories = is_on_cephfs && !is_here && !here.differing_users.contains(&user.subject());
+        let rehearsal = Rehearsal {
+            share: open.share.as_str().into(),
+            has_fixed_path: !has_own_root || has_included_path,
+            owner: image.open_global().open_owner.to_string().into(),
+            client: open.client_address.parse::<IpAddr>().map(|ip| ip.to_string()).unwrap_or_default().into(),
+            directory: directory.clone().into(),
+            path: open.path.as_bytes().into(),
+            file: file_key(open.file),
+            state: file_state::for_smbd(open.file_state),
+            access: image.entry().access_mask.0,
+            groups: image.groups().map(Vec::from),
+            // A file that is marked for deletion is about to disappear.
+            is_user_only: spares_directories || open.delete_on_close,
+        };
+        Some(Self {
+            job: Job::new(rehearsal, urgency),
+            user,
+            is_asked: false,
+            has_own_root,
+            needs_new_process: may_be_included,
+            failing_since: None,
+        })
+    }
+
     /// Updates the job's path and expected file state from `open`. If the handle has been closed, `open` is
     /// `None`, and the job tests only whether the user can access the share. That keeps users with
     /// short-lived handles covered.
@@ -105,6 +186,7 @@ impl HandleJob {
         }
         rehearsal.path = path.into();
         rehearsal.state = state;
+        rehearsal.is_user_only |= open.is_some_and(|open| open.delete_on_close);
     }
 }
 
@@ -122,20 +204,32 @@ pub(super) struct HandleJobs {
     /// The next handle to rehearse for each user who has handles on other nodes. The last scan chose these
     /// handles.
     candidates: BTreeMap<User, Candidate>,
-    /// All users with handles on other nodes, as of the last scan.
+    /// All users whose handles are rehearsed, as of the last scan.
     users: BTreeSet<User>,
     /// The time of the last successful rehearsal for each user.
-    proved_at: BTreeMap<User, Instant>,
+    proved: BTreeMap<User, Instant>,
+    /// The Unix ids of each user, as of that rehearsal. They outlive it, so that a difference stays known.
+    ids: BTreeMap<User, String>,
     tried: HashSet<DurableFileId>,
     /// The share's root for each of the `users`, if the share has no fixed path.
     roots: BTreeMap<User, Directory>,
     /// The shares that have handles on any node.
     pub(super) shares: BTreeSet<ShareName>,
+    /// A client of another node for which this machine has a static ARP entry.
+    pub(super) static_client: Option<String>,
 }
 
 impl HandleJobs {
-    /// Finds the users that have handles on other nodes. The call blocks for about a microsecond per open.
-    pub(super) fn scan(&mut self, opens: &CopiedOpens, here: NodeId) {
+    /// Finds the users that have handles on other nodes, and with `has_cephfs` also here. `static_entries`
+    /// are the addresses with static ARP entries. The call blocks for about a microsecond per open.
+    pub(super) fn scan(
+        &mut self,
+        opens: &CopiedOpens,
+        here: NodeId,
+        has_cephfs: bool,
+        static_entries: &[String],
+    ) {
+        self.static_client = None;
         let random = RandomState::new();
         let tried = std::mem::take(&mut self.tried);
         self.candidates.clear();
@@ -146,10 +240,14 @@ impl HandleJobs {
             let id = description.durable_file_id;
             self.shares.insert(description.share.clone());
             self.tried.extend(tried.get(&id));
-            if node_of(open).is_none_or(|node| node == here) || description.is_only_listed() {
+            let Some(is_here) = node_of(open).map(|node| node == here) else { continue };
+            if (is_here && !has_cephfs) || description.is_only_listed() {
                 continue;
             }
-            let user = User::of(description);
+            if !is_here && static_entries.iter().any(|address| *address == *description.client_address) {
+                self.static_client = Some(description.client_address.to_string());
+            }
+            let user = User::of(description, is_here);
             let rank = Rank {
                 was_tried: tried.contains(&id),
                 is_changing: description.file_state.is_none_or(|state| state.is_changing),
@@ -161,7 +259,8 @@ impl HandleJobs {
             }
             self.users.insert(user);
         }
-        self.proved_at.retain(|user, at| self.users.contains(user) || at.elapsed() < PROOF_KEPT_FOR);
+        self.proved.retain(|user, at| self.users.contains(user) || at.elapsed() < PROOF_KEPT_FOR);
+        self.ids.retain(|user, _| self.users.contains(user) || self.proved.contains_key(user));
         self.roots.retain(|user, _| self.users.contains(user));
     }
 
@@ -173,9 +272,14 @@ impl HandleJobs {
     /// Forgets all successes, so that everything is tried again after a change to the configuration or the
     /// accounts.
     pub(super) fn invalidate(&mut self) {
-        self.proved_at.clear();
+        self.proved.clear();
         self.tried.clear();
         self.jobs.values_mut().for_each(|handle| handle.job.try_again());
+    }
+
+    /// Forgets the successes of the users with these subjects of [`UNIX_IDS`].
+    pub(super) fn invalidate_users(&mut self, is_meant: impl Fn(&String) -> bool) {
+        self.proved.retain(|user, _| !is_meant(&user.subject()));
     }
 
     /// Adds and removes jobs to match the replicated state. `asked` lists the handles whose rehearsal has
@@ -183,7 +287,7 @@ impl HandleJobs {
     pub(super) fn plan(
         &mut self,
         replica: &Replica,
-        config: &SambaConfig,
+        here: &Surroundings<'_>,
         asked: &BTreeSet<DurableFileId>,
         is_usable: impl Fn(&ShareName) -> bool,
     ) {
@@ -192,33 +296,28 @@ impl HandleJobs {
             let open = replica.verified_open(id).filter(is_there)?.description;
             (!open.image.is_empty()).then_some(open)
         };
-        let new_job = |open: OpenDescription, is_own, urgency| {
-            let job = Job::new(reclaim_of(&open, config)?, urgency);
-            Some((
-                open.durable_file_id,
-                HandleJob { job, user: User::of(&open), is_own, failing_since: None },
-            ))
-        };
         for id in asked {
             if !self.jobs.contains_key(id) {
-                self.jobs.extend(find(*id, true).and_then(|open| new_job(open, true, Urgency::Untried)));
+                let job =
+                    find(*id, true).and_then(|open| HandleJob::new(&open, true, Urgency::Untried, here));
+                self.jobs.extend(job.map(|job| (*id, HandleJob { is_asked: true, ..job })));
             }
         }
         self.candidates.retain(|user, _| is_usable(&user.share));
         for (user, urgency) in self.next_users() {
             let candidate = self.candidates.remove(&user).expect("only candidates are chosen");
             let open = replica.authenticator().verified(candidate.open);
-            let Some((id, handle)) = new_job(open, false, urgency) else { continue };
-            let Rehearsal { has_fixed_path, directory, .. } = &handle.job.rehearsal;
+            let Some(handle) = HandleJob::new(&open, user.is_here, urgency, here) else { continue };
+            let (id, directory) = (open.durable_file_id, &handle.job.rehearsal.directory);
             // The root `/` belongs to a VFS module such as `ceph`. It is not a path on this machine.
-            if !has_fixed_path && directory != b"/" {
+            if handle.has_own_root && directory != b"/" {
                 self.roots.insert(user, Directory::new(&String::from_utf8_lossy(directory)));
             }
             self.jobs.insert(id, handle);
         }
         self.jobs.retain(|id, handle| {
-            let open = find(*id, handle.is_own);
-            let is_needed = match handle.is_own {
+            let open = find(*id, handle.user.is_here);
+            let is_needed = match handle.is_asked {
                 true => open.is_some() && asked.contains(id),
                 false => self.users.contains(&handle.user),
             };
@@ -233,9 +332,9 @@ impl HandleJobs {
         let urgent = waiting.iter().filter(|handle| handle.job.is_urgent()).count();
         let has_room = self.failed().count() < FAILED_MAX;
         let mut users = Vec::from_iter(self.eligible().filter(|_| has_room));
-        users.sort_by_key(|(user, candidate)| (candidate.rank.was_tried, self.proved_at.get(user)));
+        users.sort_by_key(|(user, candidate)| (candidate.rank.was_tried, self.proved.get(user).copied()));
         let (proved, new): (Vec<_>, Vec<_>) =
-            users.into_iter().map(|(user, _)| user).partition(|user| self.proved_at.contains_key(user));
+            users.into_iter().map(|(user, _)| user).partition(|user| self.proved.contains_key(user));
         let new = new.into_iter().take(URGENT_MAX.saturating_sub(urgent));
         let proved = proved.into_iter().take(ROUTINE_MAX.saturating_sub(waiting.len() - urgent));
         let new = new.map(|user| (user.clone(), Urgency::Untried));
@@ -246,7 +345,7 @@ impl HandleJobs {
     /// waiting to run, or if [`FAILED_OF_USER_MAX`] of their handles have already failed.
     fn eligible(&self) -> impl Iterator<Item = (&User, &Candidate)> {
         let mut taken = BTreeMap::<_, usize>::new();
-        for handle in self.jobs.values().filter(|handle| !handle.is_own) {
+        for handle in self.jobs.values().filter(|handle| !handle.is_asked) {
             *taken.entry(&handle.user).or_default() +=
                 if handle.job.last.is_none() { FAILED_OF_USER_MAX } else { 1 };
         }
@@ -259,8 +358,36 @@ impl HandleJobs {
         self.jobs.iter().map(|(id, handle)| (*id, &handle.job))
     }
 
+    /// The roots of the rehearsed handles, in shares whose root depends on the user.
+    pub(super) fn own_roots(&self) -> impl Iterator<Item = &[u8]> {
+        self.jobs
+            .values()
+            .filter(|handle| handle.has_own_root)
+            .map(|handle| &handle.job.rehearsal.directory[..])
+    }
+
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (DurableFileId, &mut Job)> {
         self.jobs.iter_mut().map(|(id, handle)| (*id, &mut handle.job))
+    }
+
+    pub(super) fn needs_new_process(&self, id: DurableFileId) -> bool {
+        self.jobs.get(&id).is_some_and(|handle| handle.needs_new_process)
+    }
+
+    /// The shares in which the rehearsal of a handle has succeeded.
+    pub(super) fn proved_shares(&self) -> impl Iterator<Item = &ShareName> {
+        self.proved.keys().map(|user| &user.share)
+    }
+
+    /// The shares in which a rehearsal has failed because of its handle, and not because of this node.
+    pub(super) fn shares_with_refused(&self, of_owners: &BTreeMap<u64, bool>) -> Vec<&ShareName> {
+        let refused = self.failed().filter(|(id, handle)| cause(**id, handle, of_owners) == Cause::Handle);
+        refused.map(|(_, handle)| &handle.user.share).collect()
+    }
+
+    /// The Unix ids of the users whose rehearsal has succeeded.
+    pub(super) fn unix_ids(&self) -> Facts {
+        UNIX_IDS.facts(self.ids.iter().map(|(user, ids)| (user.subject(), ids)))
     }
 
     pub(super) fn get_mut(&mut self, id: DurableFileId) -> Option<&mut Job> {
@@ -275,10 +402,13 @@ impl HandleJobs {
                     handle.failing_since = Some(Instant::now());
                     // Forget this user's last success, so that another of their handles is rehearsed soon.
                     // That shows whether the failure affects all of their handles.
-                    self.proved_at.remove(&handle.user);
+                    self.proved.remove(&handle.user);
                 }
-            } else if handle.job.last.is_some() && !handle.is_own {
-                self.proved_at.insert(handle.user.clone(), handle.job.tried_at);
+            } else if handle.job.last.is_some() && !handle.is_asked {
+                let ids =
+                    handle.job.answer().map(|result| String::from_utf8_lossy(&result.root).into_owned());
+                self.ids.insert(handle.user.clone(), ids.unwrap_or_default());
+                self.proved.insert(handle.user.clone(), handle.job.tried_at);
                 self.tried.insert(*id);
                 return false;
             }
@@ -287,7 +417,7 @@ impl HandleJobs {
     }
 
     fn failed(&self) -> impl Iterator<Item = (&DurableFileId, &HandleJob)> {
-        self.jobs.iter().filter(|(_, handle)| !handle.is_own && handle.job.failure().is_some())
+        self.jobs.iter().filter(|(_, handle)| !handle.is_asked && handle.job.failure().is_some())
     }
 
     /// Returns the ids of the handles whose rehearsal has failed here, for `NodeReport.failed_handles`.
@@ -297,18 +427,18 @@ impl HandleJobs {
 
     /// Returns the rehearsal results for handles that this node holds, for `NodeReport.own_handles`.
     pub(super) fn own_results(&self) -> BTreeMap<u64, bool> {
-        let tried = self.jobs.iter().filter(|(_, handle)| handle.is_own && handle.job.last.is_some());
+        let tried = self.jobs.iter().filter(|(_, handle)| handle.user.is_here && handle.job.last.is_some());
         tried.map(|(id, handle)| (id.0, handle.job.failure().is_none())).collect()
     }
 
     /// Returns a share in which some user has no conclusive rehearsal yet. `of_owners` maps a handle's id to
     /// whether its rehearsal succeeded on the node that owns the handle.
     pub(super) fn untried(&self, of_owners: &BTreeMap<u64, bool>) -> Option<&ShareName> {
-        let urgent = self.jobs.values().filter(|handle| !handle.is_own && handle.job.is_urgent());
+        let urgent = self.jobs.values().filter(|handle| !handle.is_asked && handle.job.is_urgent());
         let undecided = self.failed().filter(|(id, handle)| cause(**id, handle, of_owners) == Cause::Unknown);
         let in_jobs = urgent.chain(undecided.map(|(_, handle)| handle)).map(|handle| &handle.user);
         let without_room =
-            self.eligible().map(|(user, _)| user).filter(|user| !self.proved_at.contains_key(user));
+            self.eligible().map(|(user, _)| user).filter(|user| !self.proved.contains_key(user));
         in_jobs.chain(without_room).next().map(|user| &user.share)
     }
 
@@ -322,30 +452,42 @@ impl HandleJobs {
         let (absent, failed): (Vec<_>, Vec<_>) = self.failed().partition(|(_, handle)| {
             handle.job.answer().is_some_and(|result| result.is_empty) && may_get_storage(&handle.user.share)
         });
-        let mut findings = Vec::from_iter(absent.first().map(|(_, handle)| {
-            Topic::Standby
-                .finding(Cost::Attention, format!("it lacks the storage of share {}", handle.user.share))
-        }));
-        let mut describe = |wanted, finding_with: &dyn Fn(String) -> Finding| {
-            let mut matching = failed.iter().filter(|(id, handle)| cause(**id, handle, of_owners) == wanted);
-            let Some((id, handle)) = matching.next() else { return };
-            let more = if matching.next().is_some() { ", nor some others" } else { "" };
-            let why = handle.job.failure().unwrap_or_default();
-            findings
-                .push(finding_with(format!("the handle {id} of share {}{more}: {why}", handle.user.share)));
+        let shares = |handles: &[&(&DurableFileId, &HandleJob)]| {
+            BTreeSet::from_iter(handles.iter().map(|(_, handle)| handle.user.share.clone()))
         };
-        describe(Cause::Node, &|what| finding(Cost::Protection, format!("it could not give back {what}")));
+        let mut findings = Vec::from_iter(absent.first().map(|(_, handle)| {
+            let text = format!("it lacks the storage of share {}", handle.user.share);
+            Topic::Standby.in_shares(shares(&Vec::from_iter(&absent)), text)
+        }));
+        let mut describe = |wanted, topic: Topic, who: &str| {
+            let matching =
+                Vec::from_iter(failed.iter().filter(|(id, handle)| cause(**id, handle, of_owners) == wanted));
+            let Some((id, handle)) = matching.first() else { return };
+            let more = if matching.len() > 1 { ", nor some others" } else { "" };
+            let why = handle.job.failure().unwrap_or_default();
+            let text = format!("{who} give back the handle {id} of share {}{more}: {why}", handle.user.share);
+            findings.push(topic.in_shares(shares(&matching), text));
+        };
+        describe(Cause::Node, Topic::Reclaim, "it could not");
         // If the rehearsals fail for several users and succeed for none, reclaims are probably broken in
-        // general. Report that with a higher severity than the failure of individual handles. A share that
+        // general. That is more than the failure of individual handles. A share that
         // `smbd` does not offer is no sign of this, because its rehearsal ends before the reclaim.
         let offered = failed.iter().filter(|(_, handle)| {
             handle.job.answer().is_none_or(|result| result.failure != NOT_OFFERED.as_bytes())
         });
         let failed_users = BTreeSet::from_iter(offered.map(|(_, handle)| &handle.user.sid));
-        let do_all_fail = failed_users.len() > 1 && self.proved_at.is_empty();
-        let (topic, cost) =
-            if do_all_fail { (Topic::Reclaim, Cost::Protection) } else { (Topic::Handle, Cost::Attention) };
-        describe(Cause::Handle, &|what| topic.finding(cost, format!("no node could give back {what}")));
+        let do_all_fail = failed_users.len() > 1 && self.proved.is_empty();
+        describe(Cause::Handle, if do_all_fail { Topic::Reclaim } else { Topic::Handle }, "no node could");
+        let mut failures = BTreeMap::<_, usize>::new();
+        failed.iter().for_each(|(_, handle)| *failures.entry(&handle.user).or_default() += 1);
+        failures.retain(|user, count| *count >= FAILED_OF_USER_MAX && self.candidates.contains_key(*user));
+        findings.extend(failures.keys().next().map(|user| {
+            let text = format!(
+                "several rehearsals fail for a user of share {}, so that user's other handles may be lost too",
+                user.share
+            );
+            Topic::Untried.in_shares(BTreeSet::from_iter(failures.keys().map(|user| &user.share)), text)
+        }));
         findings
     }
 }
@@ -354,32 +496,14 @@ fn cause(id: DurableFileId, handle: &HandleJob, of_owners: &BTreeMap<u64, bool>)
     let may_get_answer = handle.failing_since.is_none_or(|since| since.elapsed() < OWNER_TIMEOUT);
     match of_owners.get(&id.0) {
         _ if handle.job.hangs() => Cause::Node,
+        _ if handle.user.is_here => Cause::Handle,
         Some(false) => Cause::Handle,
         None if may_get_answer => Cause::Unknown,
         Some(true) | None => Cause::Node,
     }
 }
 
-/// Returns the node to which the open's client is connected. Returns `None` for opens that are not rehearsed,
-/// because they are disconnected or marked delete-on-close.
+/// Returns the node to which the open's client is connected. A disconnected open is not rehearsed.
 fn node_of(open: &Open) -> Option<NodeId> {
-    open.connected_through().filter(|_| !open.description.delete_on_close).map(|owner| owner.node)
-}
-
-/// Builds the rehearsal that simulates a reclaim of this open. Returns `None` if the open has no valid copy
-/// of Samba's records.
-fn reclaim_of(open: &OpenDescription, config: &SambaConfig) -> Option<Rehearsal> {
-    let image = OpenImage::decode(&open.image).ok()?;
-    Some(Rehearsal {
-        share: open.share.as_str().into(),
-        has_fixed_path: config.section_of(&open.share).is_none_or(ShareSection::has_fixed_path),
-        owner: image.open_global().open_owner.to_string().into(),
-        client: open.client_address.parse::<IpAddr>().map(|ip| ip.to_string()).unwrap_or_default().into(),
-        directory: image.cookie().service_path.clone().into(),
-        path: open.path.as_bytes().into(),
-        file: file_key(open.file),
-        state: file_state::for_smbd(open.file_state),
-        access: image.entry().access_mask.0,
-        groups: image.groups().map(Vec::from),
-    })
+    open.connected_through().map(|owner| owner.node)
 }

@@ -11,16 +11,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use proto::pb::ops::v1::Finding;
-use samba::config::SambaConfig;
+use samba::config::{SambaConfig, ShareSection};
 use statedb::{DurableFileId, ShareName, State};
-use support::checks::{Demand, Probe};
+use support::checks::{Demand, Probe, RECENT_FOR};
 use support::health_warning::Topic;
 use support::mounts::Mounts;
 use support::os;
 use support::survey::Found;
 use tokio::time::timeout;
 
-use super::handles::HandleJobs;
+use super::handles::{HandleJobs, Surroundings};
 use super::job::Job;
 use super::shares::{Circumstances, HOME, ShareJobs, Standing};
 use super::{INTERVAL, POLL_INTERVAL, Site};
@@ -60,6 +60,8 @@ pub(super) struct Plan<'a> {
     /// Caches the `smb.conf` section of each share that clients have used. A lookup is slow, and may read a
     /// directory.
     section_names: BTreeMap<ShareName, Option<ShareName>>,
+    /// See [`Surroundings::differing_users`].
+    differing_users: BTreeSet<String>,
     scanned_at: Option<Instant>,
     scanned_len: usize,
     /// Whether every share has been rehearsed at least once since `smbd` started.
@@ -73,6 +75,9 @@ struct Machine {
     /// The inode numbers and change times of `/etc/passwd` and `/etc/group`.
     accounts: [Option<[i64; 3]>; 2],
     kernel_id: String,
+    /// The addresses for which this machine would not ask the network: its own, and those that have a static
+    /// ARP entry.
+    static_entries: Vec<String>,
 }
 
 impl Machine {
@@ -81,8 +86,17 @@ impl Machine {
             let file = fs::metadata(format!("/etc/{name}")).ok()?;
             Some([file.ino().cast_signed(), file.ctime(), file.ctime_nsec()])
         };
+        // proc_net(5): the third column has the flags, and 0x6 means complete and permanent.
+        let static_entry = |line: &str| match Vec::from_iter(line.split_whitespace())[..] {
+            [address, _, "0x6", ..] => Some(address.to_owned()),
+            _ => None,
+        };
+        let own = steering::idle_clients::own_addresses().into_iter().flatten();
+        let own = own.filter(|ip| !ip.is_loopback()).map(|ip| ip.to_string());
+        let arp = fs::read_to_string(format!("/proc/{smbd}/net/arp")).unwrap_or_default();
         Self {
             mounts: Mounts::of_process(smbd).unwrap_or_default(),
+            static_entries: arp.lines().filter_map(static_entry).chain(own).collect(),
             accounts: ["passwd", "group"].map(stamp),
             kernel_id: support::os::boot_id().to_owned(),
         }
@@ -104,6 +118,7 @@ impl<'a> Plan<'a> {
             machine: Machine::default(),
             entered: BTreeSet::new(),
             section_names: BTreeMap::new(),
+            differing_users: BTreeSet::new(),
             scanned_at: None,
             scanned_len: 0,
             has_tried_all_shares: false,
@@ -130,6 +145,11 @@ impl<'a> Plan<'a> {
             Key::Share(name) => self.shares.all.get_mut(name).map(|share| &mut share.job),
             Key::Handle(id) => self.handles.get_mut(*id),
         }
+    }
+
+    /// Whether a job must be the first handle that its process rehearses.
+    pub(super) fn needs_new_process(&self, key: &Key) -> bool {
+        matches!(key, Key::Handle(id) if self.handles.needs_new_process(*id))
     }
 
     /// Makes all failed jobs urgent. This is called when one job has recovered, because the others may have
@@ -182,16 +202,28 @@ impl<'a> Plan<'a> {
         let of_cluster = rehearsals.of_cluster.borrow().clone();
         let entered = Vec::from_iter(self.smbd.gate.tree_connects().entered().cloned());
         self.entered = self.sections(entered);
-        let requested = self.sections(self.smbd.opens.smbd.shares.requested());
+        let mut requested = BTreeMap::new();
+        for (share, at) in self.smbd.opens.smbd.shares.requested() {
+            let Some(section) = self.section(share) else { continue };
+            let newest = requested.entry(section).or_insert(at);
+            *newest = at.max(*newest);
+        }
         let mut used = replica.read(|state| Vec::from_iter(state.shares().map(|(share, _)| share.clone())));
         used.extend(self.handles.shares.iter().cloned());
-        let mut wanted = self.sections(used);
-        wanted.extend(self.entered.iter().chain(&requested).chain(&of_cluster.differing_shares).cloned());
-        wanted.extend(checks.suspects.borrow().all.iter().filter_map(|probe| match probe {
+        let used_sections = self.sections(used.clone());
+        let mut needed = self.entered.clone();
+        needed.extend(requested.keys().chain(&of_cluster.differing_shares).cloned());
+        needed.extend(checks.suspects.borrow().all.iter().filter_map(|probe| match probe {
             Probe::Share(share) => Some(share.clone()),
             _ => None,
         }));
-        self.shares.want(&wanted);
+        self.shares.want(&needed, &used_sections);
+        if !of_cluster.differing_users.is_subset(&self.differing_users) {
+            self.handles.invalidate_users(|user| {
+                of_cluster.differing_users.contains(user) && !self.differing_users.contains(user)
+            });
+        }
+        self.differing_users.clone_from(&of_cluster.differing_users);
         let mut handles = std::mem::take(&mut self.handles);
         let is_standby = self.shares.lacks_storage();
         let is_usable = |share: &ShareName| match self.section_names.get(share).and_then(Option::as_ref) {
@@ -203,18 +235,49 @@ impl<'a> Plan<'a> {
             // tell which, so let it try.
             None => !is_standby,
         };
-        handles.plan(replica, &self.config, &of_cluster.failed_handles, is_usable);
+        let here = Surroundings {
+            config: &self.config,
+            mounts: &self.machine.mounts,
+            differing_users: &self.differing_users,
+        };
+        handles.plan(replica, &here, &of_cluster.failed_handles, is_usable);
         let untried = match (self.shares.untried(), handles.untried(&of_cluster.own_handles)) {
             (Some(share), _) => Some(format!("share {share}")),
             (None, share) => share.map(|share| format!("all users of share {share}")),
         };
+        self.handles = handles;
         let demand = self.demand(&requested);
+        let entered_shares = self.entered_shares(&used);
+        let refused = self.handles.shares_with_refused(&of_cluster.own_handles);
+        let reclaimed_shares = hashes(self.handles.proved_shares().chain(refused));
         rehearsals.own.send_modify(|own| {
+            (own.entered_shares, own.reclaimed_shares) = (entered_shares, reclaimed_shares);
             let since = own.untried.as_ref().map_or_else(Instant::now, |untried| untried.since);
             own.untried = untried.map(|what| Untried { what, since });
             own.demand = demand;
         });
-        self.handles = handles;
+    }
+
+    /// See `NodeReport.entered_shares`. `used` are the shares that have handles or a serving node.
+    fn entered_shares(&self, used: &[ShareName]) -> Vec<u64> {
+        let shares = &self.smbd.opens.smbd.shares;
+        // A section without a job has no directory of its own. The handles of its users prove it.
+        let works = |section: &ShareSection| match self.shares.all.get(&section.name) {
+            Some(job) => job.standing == Standing::Works,
+            None => section.fixed_directory().is_none(),
+        };
+        let sections =
+            self.config.shares.iter().filter(|section| shares.is_offered(section) && works(section));
+        let sections = BTreeSet::from_iter(sections.map(|section| &section.name));
+        let has_section = |share: &&ShareName| {
+            let section = self.section_names.get(*share).and_then(Option::as_ref);
+            section.is_some_and(|section| sections.contains(section))
+        };
+        // A share without a section is proved by a rehearsed handle, or by a real client.
+        let with_clients = Vec::from_iter(self.smbd.gate.tree_connects().entered().cloned());
+        let by_users = self.handles.proved_shares().chain(&with_clients);
+        let by_users = by_users.filter(|share| !self.shares.all.contains_key(*share));
+        hashes(sections.iter().copied().chain(used.iter().filter(has_section)).chain(by_users))
     }
 
     /// Scans the opens for new users, unless the last scan was too recent.
@@ -231,8 +294,10 @@ impl<'a> Plan<'a> {
         let opens = replica.read(State::copy_opens);
         let here = replica.id();
         let mut handles = std::mem::take(&mut self.handles);
+        let (has_cephfs, static_entries) =
+            (self.machine.mounts.has_cephfs(), self.machine.static_entries.clone());
         let scan = move || {
-            handles.scan(&opens, here);
+            handles.scan(&opens, here, has_cephfs, &static_entries);
             handles
         };
         self.handles = os::run_blocking(scan).await;
@@ -266,12 +331,9 @@ impl<'a> Plan<'a> {
     /// Whether any rehearsed handle is in a home directory on a local disk.
     fn has_local_home(&self) -> bool {
         let home = self.machine.mounts.lasting_of(HOME.as_ref()).filter(|mount| mount.is_local_disk());
-        self.handles.iter().any(|(_, Job { rehearsal, .. })| {
-            let directory = Path::new(OsStr::from_bytes(&rehearsal.directory));
-            !rehearsal.has_fixed_path
-                && directory.starts_with(HOME)
-                && home.is_some()
-                && self.machine.mounts.lasting_of(directory) == home
+        self.handles.own_roots().any(|root| {
+            let directory = Path::new(OsStr::from_bytes(root));
+            directory.starts_with(HOME) && home.is_some() && self.machine.mounts.lasting_of(directory) == home
         })
     }
 
@@ -289,16 +351,22 @@ impl<'a> Plan<'a> {
             .for_each(|(_, share)| share.job.try_again());
     }
 
-    fn demand(&self, requested: &BTreeSet<ShareName>) -> BTreeMap<Probe, Demand> {
-        let mut all = BTreeMap::new();
-        for (names, demand) in [(requested, Demand::Requested), (&self.entered, Demand::InUse)] {
-            for name in names {
-                // If a share has no rehearsal job, that is because it has no fixed directory. Assume that
-                // such a share uses every mount.
-                let has_files =
-                    |point: &&String| self.shares.all.get(name).is_none_or(|share| share.has_files_in(point));
-                let mounts = self.context.storage_mounts.iter().filter(has_files).cloned().map(Probe::Mount);
-                all.extend(mounts.chain([Probe::Share(name.clone())]).map(|probe| (probe, demand)));
+    /// `requested` has the time of the last tree connect or failed request in each section.
+    fn demand(&self, requested: &BTreeMap<ShareName, Instant>) -> BTreeMap<Probe, Demand> {
+        let mut all = BTreeMap::<_, Demand>::new();
+        for name in self.entered.iter().chain(requested.keys()) {
+            let share = self.shares.all.get(name);
+            let worked_at = share.and_then(|share| share.worked_at);
+            let is_felt =
+                requested.get(name).is_some_and(|at| Some(*at) > worked_at && at.elapsed() < RECENT_FOR);
+            // If a share has no rehearsal job, that is because it has no fixed directory. Assume that such a
+            // share uses every mount.
+            let has_files = |point: &&String| share.is_none_or(|share| share.has_files_in(point));
+            let mounts = self.context.storage_mounts.iter().filter(has_files).cloned().map(Probe::Mount);
+            for probe in mounts.chain([Probe::Share(name.clone())]) {
+                let demand = all.entry(probe).or_default();
+                demand.is_in_use |= self.entered.contains(name);
+                demand.is_felt |= is_felt;
             }
         }
         all
@@ -314,7 +382,6 @@ impl<'a> Plan<'a> {
             storage_moves: self.site.storage_moves(self.context, self.config.shares_opens()),
             is_released: hooks.known_drain().is_some() && hooks.exist(),
             entered: &self.entered,
-            offered: self.config.shares.iter().filter(|section| shares.is_offered(section)).count(),
             read_at: self.read_at,
             kernel_id: &self.machine.kernel_id,
             mounts: &self.machine.mounts,
@@ -333,11 +400,18 @@ impl<'a> Plan<'a> {
         self.handles.settle();
         let may_get_storage = |share: &ShareName| match self.config.section_of(share) {
             Some(section) => here.may_bring_storage(section),
-            None => here.storage_moves || here.is_released,
+            // A share from an `include` may have a `preexec` command that mounts its storage.
+            None => here.storage_moves || here.is_released || self.config.has_client_includes(),
         };
         let mut findings = self.handles.findings(&of_cluster.own_handles, may_get_storage);
         findings.extend(about_handles);
-        survey.set(Topic::Reclaim, Found { findings, ..Found::default() });
+        findings.extend(self.handles.static_client.iter().map(|client| {
+            Topic::Untried.finding(format!(
+                "it has a static ARP entry for the client {client}, or that address itself, which a rehearsal cannot try: see `ip neighbour` and `ip address`"
+            ))
+        }));
+        let facts = Vec::from_iter(self.machine.mounts.has_cephfs().then(|| self.handles.unix_ids()));
+        survey.set(Topic::Reclaim, Found { findings, facts, ..Found::default() });
         rehearsals.own.send_modify(|own| {
             own.storage_moves = here.storage_moves;
             own.failed_handles = self.handles.failed_ids();
@@ -358,4 +432,9 @@ impl<'a> Plan<'a> {
     pub(super) fn awaits_reading(&self) -> bool {
         self.shares.all.values().any(|share| share.standing == Standing::MayBeEdited)
     }
+}
+
+/// The sorted hashes by which a report names shares.
+fn hashes<'a>(shares: impl Iterator<Item = &'a ShareName>) -> Vec<u64> {
+    Vec::from_iter(BTreeSet::from_iter(shares.map(|share| statedb::fnv_1a(share.as_str().as_bytes()))))
 }

@@ -10,13 +10,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
-use proto::pb::ops::v1::{Cost, Facts, LocalDirectory};
+use proto::pb::ops::v1::{Facts, LocalDirectory};
 use samba::config::{HOMES, ShareSection};
 use serde::{Deserialize, Serialize};
 use shim_protocol::{Rehearsal, Rehearsed, RootDetails};
 use statedb::{Directory, ShareName};
 use support::checks::{CheckResult, Checks, Probe};
-use support::health_warning::{Kind, Topic, finding};
+use support::health_warning::{Kind, Topic};
 use support::mounts::{Mount, Mounts};
 use support::survey::Found;
 
@@ -24,10 +24,10 @@ use super::job::{Attempt, Job, Urgency};
 
 /// Lets the nodes compare the identity of the root directory of each share.
 pub const ROOT: Kind = Kind {
-    topic: Topic::Share,
+    topic: Topic::ShareDiffers,
     what: "the root of share",
     advice: "handles and share modes need the same file ids on all nodes: mount the same storage in the same way (`findmnt`)",
-    cost: Cost::Protection,
+    is_of_shares: true,
     is_complete: false,
 };
 
@@ -39,9 +39,6 @@ const ADOPTED_AFTER: Duration = Duration::from_secs(15);
 
 /// The maximum number of shares that a finding lists by name.
 const NAMED_MAX: usize = 4;
-
-/// The upper limit for the reported number of failed shares.
-const FAULTS_MAX: usize = 8;
 
 /// A share that gets its first client is tried at once, unless it was already tried within this time.
 const NEW_FOR: Duration = Duration::from_secs(5);
@@ -78,8 +75,6 @@ pub(super) struct Circumstances<'a> {
     pub(super) is_released: bool,
     /// The shares that have clients here.
     pub(super) entered: &'a BTreeSet<ShareName>,
-    /// How many protected shares clients may enter.
-    pub(super) offered: usize,
     /// When the sidecar began to read the `smb.conf` on which the jobs are based.
     pub(super) read_at: Option<Instant>,
     /// The kernel's boot id, which tells machines apart even if they are clones.
@@ -121,6 +116,8 @@ pub(super) struct ShareJob {
     /// The identity of the share's root directory at the last successful rehearsal. It is reset when the
     /// share's options change.
     worked_as: Option<Root>,
+    /// When the last successful attempt began.
+    pub(super) worked_at: Option<Instant>,
     /// When the current series of failed attempts began.
     failing_since: Option<Instant>,
     /// Whether the share's root is empty, and may be just the mount point for a volume that this node has
@@ -189,10 +186,14 @@ impl ShareJobs {
         known.into_keys().for_each(|removed| checks.forget(&Probe::Share(removed)));
     }
 
-    /// Sets the shares that are rehearsed periodically.
-    pub(super) fn want(&mut self, wanted: &BTreeSet<ShareName>) {
+    /// Sets the shares that are rehearsed periodically: those that are `needed` here, and those that are
+    /// `used` on any node. On a CephFS mount the latter are left out, because each look at a share's root
+    /// takes capabilities from the nodes that work in it.
+    pub(super) fn want(&mut self, needed: &BTreeSet<ShareName>, used: &BTreeSet<ShareName>) {
         for (name, share) in &mut self.all {
-            let was_wanted = std::mem::replace(&mut share.is_wanted, wanted.contains(name));
+            let is_on_cephfs = share.mount.as_ref().is_some_and(Mount::is_cephfs);
+            let is_wanted = needed.contains(name) || (used.contains(name) && !is_on_cephfs);
+            let was_wanted = std::mem::replace(&mut share.is_wanted, is_wanted);
             let is_outdated = share.job.tried_at.elapsed() > NEW_FOR || share.may_be_mount_point;
             if share.is_wanted && !was_wanted && is_outdated {
                 share.job.try_again();
@@ -244,26 +245,29 @@ impl ShareJobs {
         let has_fileid = self.all.values().any(|share| share.section.maps_file_ids);
         let module =
             if has_fileid { "" } else { "; if only device numbers differ, add Samba's module fileid" };
-        Found { facts: vec![Facts { advice: facts.advice.clone() + module, ..facts }], ..self.findings(here) }
+        Found { facts: vec![Facts { advice: facts.advice.clone() + module, ..facts }], ..self.findings() }
     }
 
-    fn findings(&self, here: &Circumstances<'_>) -> Found {
+    fn findings(&self) -> Found {
         let with = |standing| Vec::from_iter(self.all.values().filter(|share| share.standing == standing));
+        let about = |topic: Topic, shares: &[&ShareJob], text| {
+            topic.in_shares(shares.iter().map(|share| &share.section.name), text)
+        };
         let mut found = Found::default();
-        let failing = with(Standing::Fails);
-        if let Some(why) = failing.first().and_then(|share| share.job.failure()) {
-            let counts = |share: &&&ShareJob| share.check_result() != CheckResult::Unspecified;
-            let faults = failing.iter().filter(counts).count();
-            let cost = if faults < here.offered { Cost::Protection } else { Cost::Service };
-            found
-                .findings
-                .push(finding(cost, format!("clients cannot enter share {}: {why}", listed(&failing))));
-            found.faults = faults.min(FAULTS_MAX) as u32;
+        // A share that hangs with an excuse may only be waiting for another node.
+        let (waiting, failing): (Vec<_>, Vec<_>) = with(Standing::Fails)
+            .into_iter()
+            .partition(|share| matches!(share.job.last, Some(Attempt::Hangs { is_excused: true })));
+        for (topic, shares) in [(Topic::Share, failing), (Topic::Waiting, waiting)] {
+            if let Some(why) = shares.first().and_then(|share| share.job.failure()) {
+                let text = format!("clients cannot enter share {}: {why}", listed(&shares));
+                found.findings.push(about(topic, &shares, text));
+            }
         }
         let absent = with(Standing::Absent);
         if !absent.is_empty() {
             let text = format!("it lacks the storage of share {}", listed(&absent));
-            found.findings.push(Topic::Standby.finding(Cost::Attention, text));
+            found.findings.push(about(Topic::Standby, &absent, text));
         }
         found
     }
@@ -285,6 +289,7 @@ impl ShareJob {
             is_wanted: false,
             worked_as: known_root.map(|root| Root { identity: identity_of(root), is_on_local_disk: None }),
             failing_since: None,
+            worked_at: None,
             may_be_mount_point: false,
             standing: Standing::Untried,
         }
@@ -370,6 +375,7 @@ impl ShareJob {
             && !self.job.is_urgent()
             && let Some(result) = self.job.answer()
         {
+            self.worked_at = Some(self.job.tried_at);
             let identity = identity_of(&root_of(result));
             self.worked_as = Some(Root { identity, is_on_local_disk: Some(self.is_on_local_disk()) });
         }

@@ -16,8 +16,9 @@ use cluster::proposer::{Proposer, RequestError};
 use cluster::replica::Replica;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
-use proto::pb::ops::v1::Cost;
 use statedb::{Directory, NodeId, Owner, ShareName, State, StorageState};
+use support::checks::Probe;
+use support::health_warning::Topic;
 use support::mounts::MountTable;
 use tokio::sync::watch;
 use tracing::warn;
@@ -231,7 +232,7 @@ impl Gate {
     pub(crate) fn note_unplaced(&self, shares: &BTreeSet<ShareName>) {
         warn!(?shares, "refusing a tree connect: the orphans of these shares are not placed yet");
         let why = "the handles of a dead node or process were not placed in time: see its log";
-        self.context.problems.note_refusal(Cost::Protection, shares.clone(), why.to_owned());
+        self.context.problems.note_refusal(Topic::Reclaim, shares.clone(), why.to_owned());
     }
 
     /// Reports that Samba has not granted a durable handle.
@@ -241,6 +242,15 @@ impl Gate {
         let has_none = |share: &ShareName| self.replica.read(|state| state.opens_in_share(share) == 0);
         if let Some(share) = self.share_of(connect).filter(has_none) {
             self.context.problems.note_not_granted(share);
+        }
+    }
+
+    /// Notes that a client's request has failed or was served, while this node has a fault.
+    pub(crate) fn note_answer(&self, connect: &TreeConnect, has_failed: bool) {
+        match self.share_of(connect) {
+            Some(share) if has_failed => self.smbd.shares.note_use(&share),
+            _ if has_failed => {}
+            _ => self.context.checks.note_request(Probe::Network),
         }
     }
 

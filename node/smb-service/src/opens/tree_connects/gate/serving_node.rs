@@ -21,8 +21,8 @@ use cluster::proposer::RequestError;
 use cluster::replica::Replica;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex as SyncMutex;
-use proto::pb::ops::v1::Cost;
 use statedb::{CloseReason, Directory, FileState, Outcome, Owner, Rejection, Request, ShareName, State};
+use support::health_warning::Topic;
 use support::pending::Operation;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
@@ -331,7 +331,7 @@ impl ServingNode {
                     owner.node
                 );
                 if refusal == GateDecision::ServedBy(owner) {
-                    gate.context.problems.note_refusal(Cost::Attention, [share.clone()].into(), why);
+                    gate.context.problems.note_refusal(Topic::Clients, [share.clone()].into(), why);
                 }
                 Some(refusal)
             }

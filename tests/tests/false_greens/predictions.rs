@@ -1,0 +1,136 @@
+//! Checks that the status predicts the fate of each share and each handle.
+
+use proto::pb::ops::v1::{Condition, DrainNodeRequest, Outlook, Service, Survival, UndrainNodeRequest};
+
+use super::damages::Site;
+use crate::prelude::*;
+
+fn answers(status: &StatusResponse, share: &str) -> Option<(Service, Outlook)> {
+    status.shares.iter().find(|it| it.share == share).map(|it| (it.service(), it.outlook()))
+}
+
+#[test(Samba, Ci)]
+async fn handles_that_would_not_come_back_are_counted_named_and_accounted_for() {
+    let mut cluster = Cluster::start(pair()).await.unwrap();
+    let (client, session, share) = new_client(&cluster, 0).await;
+    let safe = open_durable(&share, "safe").await;
+    let _plain = share.create(CreateRequest::new("plain")).await.unwrap();
+    let disturbed = open_durable(&share, "disturbed").await;
+    // A colleague's attempt takes the handle caching away, although it fails.
+    let (_colleague, _other_session, other_share) = new_client(&cluster, 0).await;
+    let mut breaks = session.breaks();
+    let exclusive = CreateRequest { share_access: ShareAccess::NONE, ..CreateRequest::new("disturbed") };
+    let acknowledge = async {
+        let Some(Break::Lease { key, new, .. }) = breaks.next(wait::LIMIT).await else { panic!("no break") };
+        share.acknowledge_lease_break(key, new).await.unwrap();
+    };
+    assert!(tokio::join!(other_share.create(exclusive), acknowledge).0.is_err());
+
+    let is_counted = |status: &StatusResponse| status.summary.starts_with("Protected: 1 of 3 open files");
+    let status = cluster.wait_until("the count", 2, is_counted).await.unwrap();
+    assert_eq!(status.severity, 0, "{:?}", status.warnings);
+    let listed = cluster.predicted_opens(0).await.unwrap();
+    let of =
+        |path: &str| listed.iter().find(|(open, _)| *open.description.path == *path).unwrap().1.survival();
+    assert_eq!([of("safe"), of("disturbed")], [Survival::Survives, Survival::NoHandleCaching]);
+    let printed = |arguments: &[&str]| {
+        String::from_utf8(cluster.holdfast(0, arguments).output().unwrap().stdout).unwrap()
+    };
+    assert!(printed(&["handles"]).contains("no: no handle caching"));
+    let plan = printed(&["nodes", "drain", "--dry-run", "1"]);
+    assert!(plan.contains("disturbed") && plan.contains("plain") && !plan.contains("safe"), "{plan}");
+
+    cluster.kill(0).unwrap();
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    reclaim(&share, &safe).await.unwrap();
+    assert!(reclaim(&share, &disturbed).await.is_err());
+    cluster
+        .wait_for_failover(1, |it| [it.reclaimed, it.not_durable, it.never_durable] == [1; 3])
+        .await
+        .unwrap();
+}
+
+#[test(Samba, Long)]
+async fn a_share_that_works_nowhere_says_nothing_about_the_others() {
+    let mut cluster = Cluster::start(pair()).await.unwrap();
+    let (client, _session, share) = new_client(&cluster, 0).await;
+    let open = open_durable(&share, "file").await;
+    for node in cluster.file_servers() {
+        cluster.smbd(node).configure("[forgotten]\npath = /missing\n").unwrap();
+    }
+    let is_judged = |status: &StatusResponse| {
+        answers(status, "forgotten").is_some_and(|(_, outlook)| outlook != Outlook::Protected)
+            && status.condition() == Condition::Protected
+            && answers(status, SHARE) == Some((Service::Served, Outlook::Protected))
+    };
+    let status = cluster.wait_until("the broken share", 0, is_judged).await.unwrap();
+    assert_eq!((status.is_protected, status.severity), (false, 1));
+    cluster.run(0, &["nodes", "drain", "1"]).await.unwrap();
+    reclaim_at(&cluster, &client, 1, [&open]).await;
+}
+
+#[test(Samba, Long)]
+async fn only_an_administrators_drain_is_maintenance() {
+    let mut cluster = Cluster::start(pair()).await.unwrap();
+    let mut operator = cluster.operator(0).await.unwrap();
+    let stop = DrainNodeRequest { node_id: 2, force: true, for_stop: true, ..<_>::default() };
+    let start = UndrainNodeRequest { node_id: 2, after_stop: true };
+    operator.drain_node(stop).await.unwrap();
+    cluster.wait_for_warning(0, "node 2 was stopped").await.unwrap();
+    assert_eq!(cluster.status(0).await.unwrap().severity, 1);
+    operator.undrain_node(start).await.unwrap();
+    cluster.wait_for_protection(0).await.unwrap();
+
+    for request in [stop, DrainNodeRequest { for_stop: false, ..stop }, stop] {
+        operator.drain_node(request).await.unwrap();
+    }
+    operator.undrain_node(start).await.unwrap();
+    let is_maintenance = |status: &StatusResponse| status.nodes[1].drain.is_some() && status.severity == 0;
+    cluster.wait_until("the maintenance", 0, is_maintenance).await.unwrap();
+}
+
+#[test(Samba, Networks, Long)]
+fn a_blocked_public_address_is_not_served_and_moves() {
+    in_network(async {
+        let mut site = Site::start(pair()).await;
+        let mut client = site.client().await;
+        let is_settled = |status: &StatusResponse| {
+            status.nodes[0].report.as_ref().is_some_and(|report| !report.settled_addresses.is_empty())
+        };
+        site.cluster.0.wait_until("the address", 1, is_settled).await.unwrap();
+        wait::let_pass("the first test connection to it", Duration::from_secs(5)).await;
+        let chain = "add table inet site; add chain inet site in { type filter hook input priority 0; }";
+        site.sh(
+            0,
+            &format!(
+                "nft '{chain}; add rule inet site in ip daddr 198.51.100.0/24 ip daddr != 198.51.100.10 drop'"
+            ),
+        );
+        let cluster = &mut site.cluster.0;
+        cluster
+            .wait_until("the outage", 2, |status| status.condition() == Condition::NotServing)
+            .await
+            .unwrap();
+        wait::until!(site.machines[1].has_address(site.addresses[1]), "the address at the second node");
+        client.follow(cluster).await;
+        assert_eq!(client.open.read(0, 4).await.unwrap(), b"data");
+    });
+}
+
+#[test(Samba, Networks, Long)]
+fn a_newcomer_whose_share_has_lost_its_storage_gets_another_node_at_once() {
+    in_network(async {
+        let mut site = Site::start(pair()).await;
+        site.cluster.0.wait_for_protection(0).await.unwrap();
+        wait::until!(site.machines[0].has_address(site.addresses[0]), "the address at the first node");
+        site.sh(0, "mount -i -t fuse -o fd=9,rootmode=40000,user_id=0,group_id=0,allow_other none $SHARE 9<>/dev/fuse");
+        let client = Client::new(site.cluster.0.credentials());
+        let began = Instant::now();
+        wait::until!(
+            crate::moved_addresses::connect(&client, site.addresses[0], SHARE).await.is_ok(),
+            "a share"
+        );
+        eprintln!("the newcomer has waited for {:?}", began.elapsed());
+        assert!(site.machines[1].has_address(site.addresses[1]));
+    });
+}
