@@ -336,8 +336,8 @@ fn judge_node(evidence: &Evidence<'_>, rows: &[Row], index: usize) -> NodeStatus
 
 fn open_files(nodes: &[NodeStatus], answers: &[Answer]) -> OpenFiles {
     let reports = nodes.iter().filter_map(|node| node.report.as_ref());
-    let mut files = OpenFiles::default();
-    files.total = reports.fold(0, |sum: u64, report| sum.saturating_add(report.non_durable_count));
+    let total = reports.fold(0, |sum: u64, report| sum.saturating_add(report.non_durable_count));
+    let mut files = OpenFiles { total, ..OpenFiles::default() };
     for Answer { status, .. } in answers {
         files.total = files.total.saturating_add(status.opens);
         files.would_survive += status.would_survive;

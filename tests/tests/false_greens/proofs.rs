@@ -158,7 +158,9 @@ async fn a_slow_node_is_a_warning_and_can_be_drained() {
     };
     let drain = async {
         wait::until!(has_finding(&cluster.status(0).await.unwrap(), "slow"), "the warning");
-        cluster.run(0, &["nodes", "drain", "2"]).await.unwrap();
+        let drained = tokio::process::Command::from(cluster.holdfast(0, &["nodes", "drain", "2"])).output();
+        let drained = drained.await.unwrap();
+        assert!(drained.status.success(), "{}", String::from_utf8_lossy(&drained.stdout));
     };
     tokio::select! {
         () = slow_down => {}

@@ -143,8 +143,9 @@ impl Parts {
                         || have_worked.contains(&peer.address))
             });
             let mut reaches = BTreeMap::new();
+            let outbound = results.clone().map(|(_, works)| works).max();
             results.for_each(|(peer, works)| *reaches.entry(peer.node_id).or_insert(true) &= works);
-            self.note_network(began_at, &reaches, &mut was_reached);
+            self.note_network(began_at, outbound, &mut was_reached);
             self.smbd.rehearsals.own.send_modify(|own| own.reaches = reaches);
             // Sleep until the next test is due. Wake early if a peer's address changes, or if the peers
             // report a different set of failed test connections. A node counts as unreachable only once all
@@ -187,13 +188,13 @@ impl Parts {
     /// Records the result of the network probe. If only the inbound test connections fail, a firewall on this
     /// node may still admit clients. That is a fault only if they have worked before, and while the node
     /// serves no request.
-    fn note_network(&self, began_at: Instant, reaches: &BTreeMap<u64, bool>, was_reached: &mut bool) {
+    fn note_network(&self, began_at: Instant, outbound: Option<bool>, was_reached: &mut bool) {
         let here = self.raft.id();
         let reports = self.reports.current().of_nodes;
         let inbound = reports.values().filter_map(|received| received.report.reaches.get(&here.0)).max();
         *was_reached |= inbound == Some(&true);
         let is_shut = *was_reached && !self.smbd.checks.has_recent_request(&Probe::Network);
-        let (result, reason) = match (reaches.values().max(), inbound) {
+        let (result, reason) = match (outbound, inbound) {
             (Some(true), Some(false)) if is_shut => (
                 CheckResult::RefusesNewcomers,
                 "the other file servers cannot connect to its SMB port, and it serves no request",
