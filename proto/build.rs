@@ -43,6 +43,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".holdfast.storage.v1.Record.record.open")
         .boxed(".holdfast.storage.v1.Command.command.change_settings")
         .boxed(".holdfast.storage.v1.Command.command.remediate")
+        .boxed(".holdfast.storage.v1.Command.command.change_placement")
         .boxed(".holdfast.storage.v1.NodeRecord.fence_target")
         .boxed(".holdfast.storage.v1.NodeRecord.remediation")
         .boxed(".holdfast.storage.v1.FromSmbServer.request.grant")

@@ -40,6 +40,7 @@ mod report;
 mod restore;
 mod samba_check;
 mod settings;
+mod share_moves;
 mod shares;
 mod status;
 mod token;

@@ -10,6 +10,7 @@ mod event;
 mod handles;
 mod open;
 mod outcome;
+mod placement;
 mod record;
 mod request;
 

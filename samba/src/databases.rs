@@ -76,6 +76,12 @@ pub struct NonDurableOpen {
 }
 
 impl NonDurableOpen {
+    /// Whether one of these processes holds the open.
+    #[must_use]
+    pub fn is_of_any(&self, processes: &std::collections::BTreeSet<u32>) -> bool {
+        u32::try_from(self.made_by.0.pid).is_ok_and(|pid| processes.contains(&pid))
+    }
+
     /// When the open was made, by the clock of this machine.
     #[must_use]
     pub fn made_at(&self) -> SystemTime {

@@ -45,6 +45,7 @@
 //!   incarnation keeps its opens while it awaits its storage fence, or while they are being turned into
 //!   orphans. The opens of a dead incarnation become orphans before they affect any decision.
 //! - If a share has a serving node, each of its opens belongs to that node or is an orphan.
+//! - Only nodes of the site with a share's current copy serve the share or hold its opens.
 //! - A disconnected open has a fixed deadline. After the deadline, the open cannot be reclaimed.
 //! - Every orphan is reclaimable. A durable open is reclaimable if it has handle caching and no break is in
 //!   progress. Orphans in a Samba cluster are exempt, because they can lose their handle caching shortly

@@ -30,6 +30,7 @@ mod hook;
 mod ids;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod invariants;
+mod job;
 mod limits;
 mod node;
 mod open;
@@ -37,6 +38,7 @@ mod open_table;
 mod oplock;
 mod orphans;
 mod outcome;
+mod placement;
 mod public_address;
 mod rejection;
 mod remediation;
@@ -77,6 +79,7 @@ pub use ids::{
     AppInstance, AppInstanceVersion, ClientGuid, CreateGuid, Directory, DurableFileId, FileKey, Incarnation,
     Instance, LeaseId, LeaseKey, LogId, NodeId, Owner, ShareName, Sid,
 };
+pub use job::{DelayedCopy, Job, JobKind, JobOrder, JobStep, Placement, PlacementChange, Site, Synced};
 pub use limits::{BudgetTooSmall, Limits};
 pub use node::{Node, NodeState};
 pub use open::{
@@ -139,6 +142,8 @@ pub struct State {
     shares: BTreeMap<ShareName, Owner>,
     /// The directories of the shares in use.
     directories: BTreeMap<ShareName, BTreeSet<Directory>>,
+    remote_nodes: BTreeSet<NodeId>,
+    placements: BTreeMap<ShareName, Placement>,
     opens: OpenTable,
     deletes: BTreeMap<FileKey, DeletePending>,
     /// The number of bytes that the pending deletions in `deletes` count against the state's memory budget.
@@ -166,6 +171,8 @@ impl PartialEq for State {
             && self.nodes == other.nodes
             && self.shares == other.shares
             && self.directories == other.directories
+            && self.remote_nodes == other.remote_nodes
+            && self.placements == other.placements
             && self.opens == other.opens
             && self.deletes == other.deletes
             && self.bytes_of_deletes == other.bytes_of_deletes
@@ -192,6 +199,8 @@ impl State {
             nodes: BTreeMap::new(),
             shares: BTreeMap::new(),
             directories: BTreeMap::new(),
+            remote_nodes: BTreeSet::new(),
+            placements: BTreeMap::new(),
             opens: OpenTable::default(),
             deletes: BTreeMap::new(),
             bytes_of_deletes: open_table::Usage::default(),
@@ -265,8 +274,13 @@ impl State {
             }
             Command::SetAddressList(list) => Ok(self.set_address_list(list)),
             Command::MoveAddress { address, from, to } => Ok(self.move_address(address, *from, *to)),
+            Command::ChangePlacement(change) => self.change_placement(change),
             Command::FromSmbServer { origin, request } => self.respond(origin, request),
         };
+        // The requests of SMB servers are frequent, and change no node.
+        if !matches!(command, Command::FromSmbServer { .. }) {
+            self.settle_placements();
+        }
         self.forget_dead_incarnations();
         self.clear_staged_rows();
         decided.unwrap_or_else(Outcome::Rejected)

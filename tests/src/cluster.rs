@@ -198,6 +198,8 @@ pub struct ClusterOptions {
     pub spares: usize,
     /// The last `voters` nodes only vote, and serve no files. This is not supported with ctdbd.
     pub voters: usize,
+    /// The node that joins with `--remote`. Only its links have the [delay](Self::wire_delay).
+    pub remote: Option<usize>,
     /// The program to run as a sidecar. It must call [`crate::sidecar_main_if_asked`]. Except in integration
     /// tests, this is the current executable.
     pub program: PathBuf,
@@ -271,6 +273,7 @@ impl ClusterOptions {
             nodes: 3,
             spares: 0,
             voters: 0,
+            remote: None,
             program: program.into(),
             release: Release::Current,
             samba: None,
@@ -403,6 +406,7 @@ pub struct Cluster {
     program: PathBuf,
     protected: bool,
     voters: usize,
+    remote: Option<usize>,
     fence_agent: bool,
     sync_delay: Duration,
     /// The library that delays the syncs of the sidecars.
@@ -546,7 +550,7 @@ impl Cluster {
             Volume::mount(*file_system, &at).map(|volume| (share.clone(), volume)).map_err(prepare(&at))
         });
         let volumes = volumes.collect::<Result<_, _>>()?;
-        let mut wires = options.wires.then(|| RelayNetwork::with_delay(options.wire_delay));
+        let mut wires = options.wires.then(|| RelayNetwork::with_delay(options.wire_delay, options.remote));
         let addresses = Addresses::new(&options, wires.as_mut())?;
         let dirs = [dir.path(), memory.path()];
         let nodes: Vec<_> = (0..options.nodes)
@@ -563,6 +567,7 @@ impl Cluster {
             program,
             protected,
             voters,
+            remote: options.remote,
             fence_agent: options.fence_agent,
             sync_delay,
             slow_syncs: slow_disk::for_sidecars()?,

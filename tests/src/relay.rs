@@ -65,7 +65,15 @@ pub struct RelayNetwork {
     processes: Arc<Mutex<BTreeMap<i32, usize>>>,
     /// The runtime of the relays. It is started when the first relay is created.
     runtime: Option<Runtime>,
-    delay: Duration,
+    delay: Delay,
+}
+
+/// The latency that relays simulate.
+#[derive(Clone, Copy, Debug, Default)]
+struct Delay {
+    each_way: Duration,
+    /// The node whose links have the latency. With `None`, all links have it.
+    only: Option<usize>,
 }
 
 /// The network faults that are currently in effect.
@@ -118,7 +126,9 @@ pub struct Caller {
 
 impl RelayNetwork {
     /// Creates a network whose relays simulate latency by delaying all data by `delay` in each direction.
-    pub fn with_delay(delay: Duration) -> Self {
+    /// With `only`, just the links of that node are delayed, which needs [`Callers::Addresses`].
+    pub fn with_delay(delay: Duration, only: Option<usize>) -> Self {
+        let delay = Delay { each_way: delay, only };
         Self { cuts: <_>::default(), processes: <_>::default(), runtime: None, delay }
     }
 
@@ -202,7 +212,7 @@ struct Relay {
     callers: Callers,
     processes: Arc<Mutex<BTreeMap<i32, usize>>>,
     cuts: watch::Receiver<Cuts>,
-    delay: Duration,
+    delay: Delay,
     /// The runtime on which the relay looks up which process opened a connection. Unlike the runtime that
     /// forwards the data, it has normal priority.
     lookups: Handle,
@@ -223,6 +233,7 @@ impl Relay {
     }
 
     async fn connect(self: Arc<Self>, caller: TcpStream, address: SocketAddr) {
+        let mut is_delayed = self.delay.only.is_none_or(|only| only == self.node);
         let (from, shown_as) = match &self.callers {
             Callers::Processes => {
                 let relay = Arc::clone(&self);
@@ -235,6 +246,7 @@ impl Relay {
             Callers::Addresses(callers) => {
                 // Reject unknown source addresses, as the node itself would.
                 let Some(caller) = callers.get(&address.ip()) else { return };
+                is_delayed |= self.delay.only == Some(caller.node);
                 (future::ready(Origin::Node(caller.node)).boxed(), Some(caller.shown_as))
             }
         };
@@ -242,7 +254,7 @@ impl Relay {
             from: from.shared(),
             to: self.node,
             cuts: self.cuts.clone(),
-            delay: self.delay,
+            delay: if is_delayed { self.delay.each_way } else { Duration::ZERO },
             is_back: false,
         };
         wire.mended(0).await;

@@ -50,11 +50,7 @@ impl Operator {
         let parse = |line: &str| serde_json::from_str(line).expect("a line is a document");
         let documents: Vec<Value> = text(&output.stdout).lines().map(parse).collect();
         assert!(!documents.is_empty(), "{}", text(&output.stderr));
-        let documented = documented_fields();
-        for document in &documents {
-            let fields: BTreeSet<_> = document.as_object().expect("an object").keys().cloned().collect();
-            assert_eq!(Some(&fields), documented.get(verb), "the fields of `holdfast {verb}`");
-        }
+        documents.iter().for_each(|document| assert_is_documented(verb, document));
         documents
     }
 
@@ -84,6 +80,12 @@ fn assert_says(output: &str, expected: &[&str]) {
     for part in expected {
         assert!(output.contains(part), "{part:?} is missing in:\n{output}");
     }
+}
+
+/// Asserts that a document of a command has exactly the fields that the manual lists.
+pub(crate) fn assert_is_documented(verb: &str, document: &Value) {
+    let fields: BTreeSet<_> = document.as_object().expect("an object").keys().cloned().collect();
+    assert_eq!(Some(&fields), documented_fields().get(verb), "the fields of `holdfast {verb}`");
 }
 
 /// Returns the JSON fields that `docs/operating/command-line.md` lists for each command.
@@ -216,9 +218,7 @@ async fn every_command_answers_its_question() {
     let links = DfsLinks::new(&config);
     let shown = &operator.json("dfs show", &["--config", &links.config])[0];
     assert_eq!((&shown["written"], &shown["targets"][0]["up"]), (&false.into(), &true.into()), "{shown:#}");
-    let switch = ["--config", &links.config, "plans", "2"];
-    let switched = operator.json("dfs switch", &switch);
-    assert_eq!(switched[0]["target"], r"\\files2\plans");
+    std::os::unix::fs::symlink(r"msdfs:files2\plans,files1\plans", links.dir.path().join("plans")).unwrap();
     assert_says(
         &printed(&operator.run("dfs show", &["--config", &links.config]), 0),
         &[r"\\files2\plans  the link has led there before", r"\\files1\plans  site berlin, cost 0"],
@@ -386,6 +386,8 @@ async fn every_command_answers_its_question() {
     all.retain(|verb| !verb.starts_with("pki "));
     // These commands need Samba, and are tested in all_active and public_addresses.rs.
     all.retain(|verb| !["clusterd", "databases ", "addresses "].iter().any(|it| verb.starts_with(it)));
+    // These are tested in second_site.
+    all.retain(|verb| !["shares move", "shares sync", "shares cancel"].contains(&verb.as_str()));
     operator.ran.retain(|verb| !["handles", "nodes", "shares"].contains(&verb.as_str()));
     assert_eq!(operator.ran, all, "every command is tested here");
 }
@@ -393,7 +395,7 @@ async fn every_command_answers_its_question() {
 /// A temporary directory for a DFS namespace, and a Holdfast configuration file that uses this namespace.
 struct DfsLinks {
     config: String,
-    _dir: TempDir,
+    dir: TempDir,
 }
 
 impl DfsLinks {
@@ -432,7 +434,7 @@ impl DfsLinks {
         );
         fs::write(&config_file, fs::read_to_string(config).unwrap() + &samba).unwrap();
         fs::copy(NodeFile::beside(Path::new(config)), NodeFile::beside(&config_file)).unwrap();
-        Self { config: config_file.to_str().expect("UTF-8").to_owned(), _dir: dir }
+        Self { config: config_file.to_str().expect("UTF-8").to_owned(), dir }
     }
 }
 

@@ -252,7 +252,7 @@ async fn an_interrupted_join_is_repeated_with_its_used_token() {
     let first = Host::founder("");
     let token = first.token("file-server");
     let new = Host::new("new");
-    joining::join(&new.path("holdfast.toml"), &token, new.name.to_owned(), new.address.clone())
+    joining::join(&new.path("holdfast.toml"), &token, new.name.to_owned(), new.address.clone(), false)
         .await
         .unwrap();
     // Remove the files that the join has written, as if its response had been lost.
@@ -279,7 +279,7 @@ async fn a_replayed_request_gets_nothing_new() {
     for (name, change, why) in changes {
         let token = first.token("file-server");
         let new = Host::new(name);
-        joining::join(&new.path("holdfast.toml"), &token, name.to_owned(), new.address.clone())
+        joining::join(&new.path("holdfast.toml"), &token, name.to_owned(), new.address.clone(), false)
             .await
             .unwrap();
         change();

@@ -43,6 +43,7 @@ mod real_storage;
 mod rebuilt_node;
 mod reference;
 mod report;
+mod second_site;
 mod site_faults;
 mod slow_disks_and_cut_links;
 mod timeout;

@@ -23,12 +23,12 @@ use proto::pb::ops::v1::{
 use proto::pb::storage::v1::history_record::Row;
 use proto::pb::storage::v1::{HistoryPosition, HistoryRecord, Period, WaitingOpens};
 use statedb::{
-    Command, DurableFileId, Loss, NodeId, NodeState, Observation, ObservationKind, Owner, Request, Silence,
-    State, StorageState, Transition, TransitionKind,
+    Command, DurableFileId, Event, EventKind, Job, JobStep, Loss, NodeId, NodeState, Observation,
+    ObservationKind, Owner, Request, ShareName, Silence, State, StorageState, Transition, TransitionKind,
 };
 
 pub use self::failover::{OpenResult, opens_of, unclaimed_in};
-use self::failover::{described, is_complete, note_step, note_transition, summary};
+use self::failover::{described, is_complete, is_disconnecting, note_step, note_transition, summary};
 use self::rows::Rows;
 
 /// How many failovers are retained: enough for some months, if every node is updated weekly.
@@ -86,6 +86,7 @@ pub(crate) struct Input<'a> {
     pub(crate) command: &'a Command,
     /// The SMB service that the command has declared down or drained.
     pub(crate) lost_clients: Option<Owner>,
+    pub(crate) events: &'a [Event],
     pub(crate) transitions: &'a [Transition],
 }
 
@@ -230,6 +231,11 @@ impl ReplicatedHistory {
         }
         self.note_service(lost_clients.map(|_| input.index), state.has_service());
         self.note_sample(input.command, state);
+        for event in input.events {
+            if let EventKind::ShareMove { share, job } = &event.kind {
+                progress.extend(self.note_move(share, job));
+            }
+        }
         progress.extend(self.note_opens(input, state));
         match input.command {
             Command::Observe(observation) => self.note_observation(observation),
@@ -238,6 +244,27 @@ impl ReplicatedHistory {
             _ => {}
         }
         progress
+    }
+
+    /// Records that the move of a share has begun a step.
+    fn note_move(&mut self, share: &ShareName, job: &Job) -> Option<FailoverProgress> {
+        let is_new = self.failovers.get(job.id).is_none();
+        if is_new {
+            self.add(Failover { id: job.id, cause: Cause::Moved.into(), ..<_>::default() });
+        }
+        let failover = self.failovers.get_mut(job.id)?;
+        (failover.share, failover.job) = (share.to_string(), Some(job.into()));
+        failover.died = job.order.from.map(Into::into);
+        let kind = match job.step {
+            JobStep::Prepare => StepKind::Prepare,
+            JobStep::Disconnect => StepKind::Disconnect,
+            JobStep::Sync => StepKind::Sync,
+            JobStep::Release => StepKind::Release,
+            JobStep::TakeOver => StepKind::TakeOver,
+            JobStep::Ended => StepKind::MoveEnded,
+        };
+        note_step(failover, kind, self.position.unix_ms, job.actor().map(|actor| actor.node), 0);
+        is_new.then_some(FailoverProgress::Began(Cause::Moved))
     }
 
     /// Records what a command has done to opens, and reports the failovers that are now complete.
@@ -345,8 +372,12 @@ impl ReplicatedHistory {
         }
         let first = if failover::is_drain(cause) { StepKind::Drained } else { StepKind::DeclaredDown };
         note(first, unix_ms, None);
-        *self.failovers.entry(id) = failover;
+        self.add(failover);
+    }
 
+    fn add(&mut self, failover: Failover) {
+        let id = failover.id;
+        *self.failovers.entry(id) = failover;
         while self.failovers.keys().len() > FAILOVERS_MAX {
             // An `smbd` in a restart loop causes many failovers without opens, and these must not displace
             // the failovers that have affected clients. So if failovers without opens fill more than half of
@@ -387,7 +418,13 @@ impl ReplicatedHistory {
         // then moves from the failover for the drain to the failover for the node's death.
         let waited_in = self.end_wait(transition.open);
         let id = match from {
-            Some(_) => self.failovers.values().rev().find(|failover| failover.died == from)?.id,
+            Some(_) => {
+                let is_cause = |failover: &&Failover| match &failover.job {
+                    Some(job) => failover.share == transition.subject.share.as_str() && is_disconnecting(job),
+                    None => true,
+                };
+                self.failovers.values().rev().filter(is_cause).find(|failover| failover.died == from)?.id
+            }
             None => waited_in?,
         };
         let failover = self.failovers.get_mut(id)?;
@@ -474,8 +511,8 @@ impl ReplicatedHistory {
             _ => return,
         };
         let died = Some(Owner { node, incarnation: client.incarnation }.into());
-        let id =
-            self.failovers.values().rev().find(|failover| failover.died == died).map(|failover| failover.id);
+        let is_its_own = |failover: &&Failover| failover.died == died && failover.job.is_none();
+        let id = self.failovers.values().rev().find(is_its_own).map(|failover| failover.id);
         // Record the step only if the failover has no `StorageFenced` or `FenceFailed` step yet. After either
         // result, any further change of the storage state is part of the node regaining access, which does
         // not belong to the failover.

@@ -161,27 +161,36 @@ impl LeaderPlacement {
         }
     }
 
-    /// Transfers the leadership whenever this node leads while it is drained. Never returns.
-    pub async fn hand_over_while_drained(self) {
+    /// Transfers the leadership whenever this node leads while it is drained, or remote. With a remote leader,
+    /// every commit would wait for the link between the sites. Never returns.
+    pub async fn hand_over_while_unsuitable(self) {
         loop {
             self.leadership.until_elected().await;
             sleep(HAND_OVER_INTERVAL).await;
             let mut applied = self.applied.watch();
-            if !self.applied.read(|state| state.is_drained(self.id)) {
+            let (is_drained, is_remote) =
+                self.applied.read(|it| (it.is_drained(self.id), it.is_remote(self.id)));
+            if !is_drained && !is_remote {
                 let _ = applied.changed().await;
                 continue;
             }
             // Transfer the leadership only if there is a suitable successor. An election without a preferred
             // candidate could choose another drained node or split the vote, and without a leader all SMB
             // services eventually self-fence.
-            let Some(successor) = self.leadership.leading().and_then(|_| self.hand_over.successor(|_| true))
+            let is_wanted =
+                |node| is_drained || (self.is_near(node) && self.liveness.has_quorum_without_this_node(node));
+            let Some(successor) = self.leadership.leading().and_then(|_| self.hand_over.successor(is_wanted))
             else {
                 continue;
             };
             if let Err(error) = self.hand_over.transfer(Some(successor)).await {
-                debug!(error = %error.message(), "failed to transfer the leadership of this drained node");
+                debug!(error = %error.message(), "failed to transfer the leadership of this drained or remote node");
             }
         }
+    }
+
+    fn is_near(&self, node: NodeId) -> bool {
+        !self.applied.read(|state| state.is_remote(node))
     }
 
     /// Transfers the leadership to the node that makes most of the requests, so that they no longer have to
@@ -189,7 +198,7 @@ impl LeaderPlacement {
     pub async fn follow_load(self) {
         loop {
             self.leadership.until_elected().await;
-            let busiest = self.busiest_in_next_window().await;
+            let busiest = self.busiest_in_next_window().await.filter(|node| self.is_near(*node));
             if busiest.is_none() || self.busiest_in_next_window().await != busiest {
                 continue;
             }

@@ -501,6 +501,13 @@ impl Liveness {
         self.peers().into_iter().filter(|peer| peer.is_reachable).map(|peer| peer.node)
     }
 
+    /// Whether `peer` reaches a quorum without this node.
+    pub(crate) fn has_quorum_without_this_node(&self, peer: NodeId) -> bool {
+        let table = self.shared.table();
+        let hears = |from: u64, to| table.peers.get(&from).is_some_and(|it| it.state.hears.contains(&to));
+        table.voters.is_quorum(|node| node == peer.0 || (hears(peer.0, node) && hears(node, peer.0)))
+    }
+
     /// Whether this node or one of its reachable peers can reach `peer`.
     pub(crate) fn is_reachable_from_some_node(&self, peer: NodeId) -> bool {
         let table = self.shared.table();

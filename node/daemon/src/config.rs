@@ -188,6 +188,11 @@ impl Config {
             self.storage = None;
             self.node.handle_socket = None;
         }
+        // The section describes the storage of the main site. No node takes over from a remote one by itself,
+        // so that needs no fence.
+        if file.remote {
+            self.storage = None;
+        }
         self.node_file = Some(file);
     }
 
@@ -195,6 +200,12 @@ impl Config {
     #[must_use]
     pub fn role(&self) -> Role {
         self.node_file.as_ref().map_or(Role::FileServer, |file| file.role)
+    }
+
+    /// Whether this node has storage of its own, with delayed copies of the shares.
+    #[must_use]
+    pub fn is_remote(&self) -> bool {
+        self.node_file.as_ref().is_some_and(|file| file.remote)
     }
 
     fn initial(&self) -> Option<&Initial> {
@@ -319,6 +330,9 @@ impl Config {
         }
         if self.clusterd().is_ok() && self.node.id > clusterd::NODE_ID_MAX {
             problems.push(format!("[samba.clusterd]: needs a node id of at most {}", clusterd::NODE_ID_MAX));
+        }
+        if self.is_remote() && self.samba.is_none() {
+            problems.push("remote in node.toml: needs a file server with [samba]".to_owned());
         }
         if let Some(storage) = &self.storage {
             storage.problems(&mut problems);

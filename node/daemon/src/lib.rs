@@ -7,6 +7,7 @@ pub mod api;
 pub mod config;
 mod files;
 pub mod node_file;
+pub mod placements;
 pub mod setup;
 mod storage_context;
 pub mod telemetry;
@@ -361,6 +362,7 @@ async fn start_parts(
         addresses,
         own_addresses: Arc::new(own_addresses),
         dfs_warning: HealthWarning::default(),
+        placements_warning: HealthWarning::default(),
         untried_addresses: HealthWarning::default(),
         disk_space: Arc::default(),
         reports: Reports::default(),
@@ -450,7 +452,11 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     spawn_until(stop, "leader-tasks", leader_tasks::DueWork::new(raft).run());
     spawn_until(stop, "canaries", Arc::clone(&raft.canaries).run());
     spawn_until(stop, "leader-follows-load", leader_tasks::LeaderPlacement::new(raft).follow_load());
-    spawn_until(stop, "drained-leader", leader_tasks::LeaderPlacement::new(raft).hand_over_while_drained());
+    spawn_until(
+        stop,
+        "drained-leader",
+        leader_tasks::LeaderPlacement::new(raft).hand_over_while_unsuitable(),
+    );
     spawn_until(stop, "reports", exchange::run(Arc::clone(parts)));
     spawn_until(stop, "remediation", remediate::run(Arc::clone(parts)));
     spawn_until(stop, "certificate-renewal", renewal::run(parts.transport.clone(), Arc::clone(raft)));
@@ -458,9 +464,11 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     spawn_until(stop, "monitor-hooks", Arc::clone(&hooks).monitor(survey, checks));
     spawn_lasting("node-hooks", hooks.follow_nodes(stop.clone()));
     spawn_until(stop, "address-list", Arc::clone(&parts.addresses).run(parts.config.node.data_dir.clone()));
-    let judge = Arc::clone(parts);
-    let addresses = Arc::clone(&parts.own_addresses).run(move || judge.able_to_take_over());
-    spawn_until(stop, "public-addresses", addresses);
+    if !parts.config.is_remote() {
+        let judge = Arc::clone(parts);
+        let addresses = Arc::clone(&parts.own_addresses).run(move || judge.able_to_take_over());
+        spawn_until(stop, "public-addresses", addresses);
+    }
     let with_storage = Arc::clone(parts);
     spawn_until(stop, "storage", async move { with_storage.storage.run().await });
     let logged = Arc::clone(&parts.smbd.lease);
@@ -481,6 +489,15 @@ async fn ignore_hang_ups(mut hang_ups: Signal) {
     }
 }
 
+/// Waits until the local replica has caught up with the cluster. The state that was loaded from disk may lack
+/// some log entries, even though this node already acted on them before it restarted.
+async fn catch_up(parts: &Arc<Parts>, stop: &CancellationToken) -> anyhow::Result<()> {
+    parts.smbd.replica.caught_up().await;
+    placements::announce(parts).await?;
+    spawn_until(stop, "placements", placements::keep(Arc::clone(parts)));
+    Ok(())
+}
+
 /// Serves the local SMB server, whether that is Samba or another implementation. Returns only on failure.
 async fn serve_smb(parts: &Arc<Parts>, point: &AttachPoint, stop: &CancellationToken) -> anyhow::Error {
     let lease = Arc::clone(&parts.smbd.lease);
@@ -497,11 +514,14 @@ async fn serve_smb(parts: &Arc<Parts>, point: &AttachPoint, stop: &CancellationT
         let point = point.clone();
         let self_fence = async move { lease.run_self_fence(|owner| point.self_fence(owner)).await };
         spawn_until(stop, "self-fence", self_fence);
+        if let Err(error) = catch_up(parts, stop).await {
+            return error;
+        }
         return std::future::pending().await;
     };
-    // Wait until the local replica has caught up with the cluster. The state that was loaded from disk may
-    // lack some log entries, even though this node already acted on them before it restarted.
-    parts.smbd.replica.caught_up().await;
+    if let Err(error) = catch_up(parts, stop).await {
+        return error;
+    }
     if let service::Context { clusterd: Some(clusterd), lease, survey, .. } = parts.smbd.clone() {
         let serve = async move { clusterd.run(&lease, &survey).await };
         spawn_until(stop, "clusterd", serve);
@@ -535,6 +555,9 @@ async fn serve_smb(parts: &Arc<Parts>, point: &AttachPoint, stop: &CancellationT
 
 impl PeerRequestHandler for Parts {
     async fn report(&self, request: ReportRequest) -> NodeReport {
+        if !request.share.is_empty() {
+            return self.report_on_share(&statedb::ShareName::new(&request.share)).await;
+        }
         let non_durable_opens =
             if request.with_non_durable_opens { self.non_durable_opens().await } else { None };
         NodeReport { non_durable_opens, ..self.report_for(&request) }

@@ -27,6 +27,9 @@ pub struct NodeFile {
     pub id: u64,
     /// What this node does.
     pub role: Role,
+    /// Whether this file server has storage of its own, with delayed copies of the shares.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub remote: bool,
     /// The id of the cluster, in hexadecimal. It is `None` on the first node until that node has formed the
     /// cluster.
     pub cluster_id: Option<String>,

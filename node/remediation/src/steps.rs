@@ -305,7 +305,11 @@ impl<'a> Server<'a> {
                 && (cluster.state.is_service_up(other) || is_restarting(other))
                 && !cluster.reports.get(&other).is_some_and(is_useless)
         };
-        !has_standby && !cluster.state.nodes().any(|(other, _)| serves(other))
+        !has_standby
+            && !cluster
+                .state
+                .nodes()
+                .any(|(other, _)| cluster.state.are_at_one_site(other, self.id) && serves(other))
     }
 
     fn is_healthy(&self) -> bool {

@@ -82,9 +82,12 @@ impl Report {
 }
 
 impl Cluster<'_> {
-    /// The reports of all nodes except `id`.
+    /// The reports of the other nodes at the site of node `id`.
     pub(crate) fn others(&self, id: NodeId) -> impl Iterator<Item = (NodeId, &Report)> {
-        self.reports.iter().map(|(other, report)| (*other, report)).filter(move |(other, _)| *other != id)
+        self.reports
+            .iter()
+            .map(|(other, report)| (*other, report))
+            .filter(move |(other, _)| *other != id && self.state.are_at_one_site(*other, id))
     }
 
     /// Whether node `id` is in service: it is not drained, and no remediation step keeps clients away from

@@ -37,6 +37,13 @@ const HOOK_TIMEOUT: Duration = Duration::from_secs(60);
 /// [`HookEvent::TakeOver`] hooks.
 const FAILOVER_HOOK_TIMEOUT: Duration = Duration::from_secs(12);
 
+/// The total time allowed for the `sync` hooks. The first copy of a large share takes days.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+/// The last line of output of a `sync` hook that has made a copy. A hook that ignores the event exits with 0 too, and
+/// that must not count as a copy.
+const SYNCED: &str = "synced";
+
 /// The pause between two runs of the `monitor` hooks.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -79,6 +86,17 @@ pub(crate) enum HookEvent {
     /// This incarnation of this node's SMB service is about to let the first client into a share. The hooks
     /// must make the share's storage available here.
     TakeOver(ShareName, Incarnation),
+    /// A share moves away from this node, and has no clients here any more. The node keeps its other shares.
+    Release(ShareName),
+    /// The hooks must make this node's copy of a share equal to the current one.
+    Sync {
+        share: ShareName,
+        /// The host of a node that has the current copy.
+        host: String,
+        /// The share's root on this node.
+        directory: PathBuf,
+        incarnation: Incarnation,
+    },
     /// The SMB service of a node has registered.
     NodeUp(NodeId),
     /// The SMB service of a node was declared down.
@@ -93,6 +111,10 @@ impl HookEvent {
             Self::Released => vec!["released".to_owned()],
             Self::Undrained => vec!["undrained".to_owned()],
             Self::TakeOver(share, _) => vec!["takeover".to_owned(), share.to_string()],
+            Self::Release(share) => vec!["release".to_owned(), share.to_string()],
+            Self::Sync { share, host, directory, .. } => {
+                vec!["sync".to_owned(), share.to_string(), host.clone(), directory.display().to_string()]
+            }
             Self::NodeUp(node) => vec!["node-up".to_owned(), node.to_string()],
             Self::NodeDown(node) => vec!["node-down".to_owned(), node.to_string()],
         }
@@ -100,7 +122,8 @@ impl HookEvent {
 
     fn timeout(&self) -> Duration {
         match self {
-            Self::Released | Self::TakeOver(..) => FAILOVER_HOOK_TIMEOUT,
+            Self::Released | Self::Release(_) | Self::TakeOver(..) => FAILOVER_HOOK_TIMEOUT,
+            Self::Sync { .. } => SYNC_TIMEOUT,
             Self::Draining | Self::Undrained | Self::NodeUp(_) | Self::NodeDown(_) => HOOK_TIMEOUT,
         }
     }
@@ -244,45 +267,67 @@ impl Hooks {
     /// nothing unless that incarnation still holds the storage. Returns false if a hook fails.
     pub(crate) async fn release_after(&self, ended: Incarnation) -> bool {
         let mut storage = self.storage.lock().await;
-        *storage != Some(ended) || self.release(&mut storage).await
+        *storage != Some(ended) || self.release(&mut storage).await.is_ok()
     }
 
-    async fn release(&self, storage: &mut Option<Incarnation>) -> bool {
+    async fn release(&self, storage: &mut Option<Incarnation>) -> Result<(), String> {
         let _unused =
             timeout(if self.exist() { IN_USE_TIMEOUT } else { Duration::ZERO }, self.in_use.lock()).await;
-        let is_released = self.run_all(&HookEvent::Released).await;
-        if is_released && storage.take().is_some() {
+        self.run_all(&HookEvent::Released).await?;
+        if storage.take().is_some() {
             note(&self.has_storage, None);
         }
-        is_released
+        Ok(())
     }
 
     /// Runs all hooks for an event. Returns false if a hook fails.
     pub(crate) async fn run(&self, event: &HookEvent) -> bool {
+        self.try_run(event).await.is_ok()
+    }
+
+    /// Like [`Self::run`], but says which hook has failed, and how.
+    pub(crate) async fn try_run(&self, event: &HookEvent) -> Result<(), String> {
         match event {
+            HookEvent::Release(_) => {
+                let _storage = self.storage.lock().await;
+                let _unused = timeout(IN_USE_TIMEOUT, self.in_use.lock()).await;
+                self.run_all(event).await
+            }
             HookEvent::Released => self.release(&mut *self.storage.lock().await).await,
             HookEvent::TakeOver(_, incarnation) => {
-                let mut storage = self.storage.lock().await;
-                if *storage != Some(*incarnation) {
-                    // If an earlier run of `smbd` still holds the storage, release the storage first, because
-                    // another node may be serving those shares by now. Ignore a failure of the `released`
-                    // hooks, because the cause may simply be that this node is using the storage again.
-                    if storage.is_some() {
-                        self.release(&mut storage).await;
-                    }
-                    // Record the takeover before the hooks run, because even a failing hook may take over
-                    // part of the storage.
-                    *storage = Some(*incarnation);
-                    self.taken_over.notify_one();
-                    note(&self.has_storage, Some(incarnation.0));
-                }
+                let _storage = self.hold_storage(*incarnation).await;
+                self.run_all(event).await
+            }
+            HookEvent::Sync { incarnation, .. } => {
+                drop(self.hold_storage(*incarnation).await);
                 self.run_all(event).await
             }
             _ => self.run_all(event).await,
         }
     }
 
-    async fn run_all(&self, event: &HookEvent) -> bool {
+    /// Records that `incarnation` holds the storage. Call this before hooks that may mount it, because even a
+    /// failing hook may take over part of the storage.
+    async fn hold_storage(
+        &self,
+        incarnation: Incarnation,
+    ) -> tokio::sync::MutexGuard<'_, Option<Incarnation>> {
+        let mut storage = self.storage.lock().await;
+        if *storage != Some(incarnation) {
+            // If an earlier run of `smbd` still holds the storage, release the storage first, because another
+            // node may be serving those shares by now. Ignore a failure of the `released` hooks, because the
+            // cause may simply be that this node is using the storage again.
+            if storage.is_some() {
+                _ = self.release(&mut storage).await;
+            }
+            *storage = Some(incarnation);
+            self.taken_over.notify_one();
+            note(&self.has_storage, Some(incarnation.0));
+        }
+        storage
+    }
+
+    async fn run_all(&self, event: &HookEvent) -> Result<(), String> {
         let deadline = Instant::now() + event.timeout();
         let arguments = event.arguments();
         let mut results = Vec::new();
@@ -297,8 +342,21 @@ impl Hooks {
                 break;
             }
         }
-        let have_succeeded = results.iter().all(|(_, result)| result.is_ok());
-        self.failures.send_modify(|failures| match results.last() {
+        let has_synced = |output: &String| output.lines().any(|line| line == SYNCED);
+        let is_sync = matches!(event, HookEvent::Sync { .. });
+        let outcome = match results.last() {
+            Some((program, Err(Failure { reason, output }))) => {
+                let name = program.file_name().unwrap_or_default().display();
+                let said = output.lines().next_back().map(|line| format!(", {line}")).unwrap_or_default();
+                Err(format!("the hook `{name} {}` has failed: {reason}{said}", arguments[0]))
+            }
+            _ if is_sync && !results.iter().any(|(_, result)| result.as_ref().is_ok_and(has_synced)) => {
+                Err(format!("no hook in {} has printed \"{SYNCED}\"", self.dir.display()))
+            }
+            _ => Ok(()),
+        };
+        // The failure of a synchronisation is part of its job, which the status shows.
+        self.failures.send_modify(|failures| match results.last().filter(|_| !is_sync) {
             Some((program, Err(Failure { reason: why, .. }))) => {
                 let call = format!("{} {}", program.display(), arguments.join(" "));
                 let text = format!("the hook `{call}` has failed ({why}): `holdfast events` has its output");
@@ -314,7 +372,7 @@ impl Hooks {
             }
         };
         let _ = timeout(REPORT_TIMEOUT, reports).await;
-        have_succeeded
+        outcome
     }
 
     /// Runs an idempotent program that is not a hook, but applies the same timeout and reports the result in
@@ -440,7 +498,8 @@ async fn run(
     let ended = program::run(&mut command, "", deadline.duration_since(Instant::now())).await;
     let Output { status, stdout, stderr } =
         ended.map_err(|reason| Failure { reason, output: String::new() })?;
-    let output = end_of(&[stdout, stderr].concat());
+    // The end of the output is kept. It has to show the error, or else the line of a `sync` hook.
+    let output = end_of(&if status.success() { [stderr, stdout] } else { [stdout, stderr] }.concat());
     if status.success() { Ok(output) } else { Err(Failure { reason: status.to_string(), output }) }
 }
 

@@ -3,5 +3,6 @@
 pub(crate) mod departed_addresses;
 pub(crate) mod drain;
 pub(crate) mod incarnation;
+pub(crate) mod moves;
 pub(crate) mod registrar;
 pub(crate) mod storage;

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::Context as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use proto::pb::ops::v1::ShareReport;
 use samba::databases::{LocalDatabases, NonDurableOpen, PlaceError};
 use shim_protocol::{PageWriter, Reply, Request, TdbError};
 use statedb::{Directory, DurableFileId, NodeState, Owner, ShareName, State};
@@ -32,6 +33,7 @@ use crate::installation::{SmbServiceError, SmbdSetup};
 use crate::key_filter::KeyFilter;
 use crate::lifecycle::drain::Drainer;
 use crate::lifecycle::incarnation::Incarnation;
+use crate::lifecycle::moves::{self, Mover};
 use crate::lifecycle::registrar::Registrar;
 use crate::lifecycle::{departed_addresses, storage};
 use crate::opens::orphans::databases::with_databases;
@@ -211,6 +213,9 @@ impl SmbService {
         let Registrar { context, smbd, crashed_processes, coordination, .. } = &*self.registrar;
         let registrar = || Arc::clone(&self.registrar);
         tasks::spawn("unclaimed-lease", registrar().end_unclaimed_lease());
+        let mover =
+            Mover { registrar: registrar(), addresses: Arc::clone(&addresses), dfs: self.config.dfs.clone() };
+        tasks::spawn_until(stop, "share-moves", mover.run());
         let drainer = Drainer::new(registrar(), addresses, Arc::clone(&self.emptied_for));
         tasks::spawn_lasting("drain", drainer.run(stop.clone()));
         tasks::spawn_lasting("storage-hooks", storage::run(registrar(), stop.clone()));
@@ -259,6 +264,17 @@ impl SmbService {
         let mut opens = self.read_non_durable_opens().await?;
         opens.retain(|open| before.contains(&open.made_by));
         Some(opens)
+    }
+
+    /// What this node's configuration says about moving a share. It blocks if the storage hangs.
+    pub fn report_on_share(&self, share: &ShareName) -> ShareReport {
+        moves::report(&self.registrar.smbd.shares, self.config.dfs.as_ref(), share)
+    }
+
+    /// The processes of a share's clients.
+    pub fn clients_of(&self, share: &ShareName) -> BTreeSet<u32> {
+        let running = self.registrar.running();
+        running.map(|running| running.gate.tree_connects().processes_in(share)).unwrap_or_default()
     }
 
     /// How many opens [`Self::non_durable_opens`] has found a few seconds ago.

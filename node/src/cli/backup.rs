@@ -21,7 +21,6 @@ use daemon::setup::tokens;
 use proto::pb::ops::v1::BackupRequest;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use steering::public_addresses::list::FILE as ADDRESSES;
 use walkdir::WalkDir;
 
 use super::archive::{Archive, Entry, LEN_MAX, TEMPORARY, is_plain};
@@ -31,6 +30,11 @@ use super::output::{Output, print, printable, rfc3339};
 
 pub(super) const MANIFEST: &str = "holdfast-backup.json";
 pub(super) const FILES: &str = "files";
+
+/// The files of the data directory that outlast a generation of the log. The sidecar validates them whenever
+/// it reads them.
+pub(super) const KEPT_BESIDE_THE_LOG: [&str; 2] =
+    [steering::public_addresses::list::FILE, daemon::placements::FILE];
 
 /// The version of the archive's layout.
 pub(super) const FORMAT: u32 = 2;
@@ -249,9 +253,10 @@ impl Collected {
         for (name, content) in files {
             self.archive.0.insert(name_of(&data_dir.join(name))?, Entry::private(content));
         }
-        let addresses = data_dir.join(ADDRESSES);
-        if addresses.try_exists().with_context(|| format!("cannot read {}", addresses.display()))? {
-            self.add_tree(&addresses, &addresses, &[])?;
+        for file in KEPT_BESIDE_THE_LOG.map(|name| data_dir.join(name)) {
+            if file.try_exists().with_context(|| format!("cannot read {}", file.display()))? {
+                self.add_tree(&file, &file, &[])?;
+            }
         }
         Ok(has_settings)
     }

@@ -26,6 +26,7 @@ pub(super) fn explained(reason: CloseReason) -> &'static str {
             "its file has other opens, and Samba before 4.20.6 refuses a reclaim then"
         }
         CloseReason::FenceFailed => "its node could not be fenced at the storage, and might still write",
+        CloseReason::OtherSite => "its share has moved to another site",
         CloseReason::UserBudget => "the opens of its user had used up user_bytes_max",
         CloseReason::ClusterBudget => "the opens of the cluster had used up state_bytes_max",
         CloseReason::TooLarge => "it had more than locks_max locks, or its records were too large",

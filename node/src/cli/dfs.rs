@@ -3,17 +3,16 @@
 //! The links are read from local files. The command asks the local sidecar which nodes are up, and which
 //! nodes serve the shares.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use anyhow::{bail, ensure};
+use anyhow::bail;
 use clap::Subcommand;
 use daemon::config::Config;
 use proto::pb::ops::v1::StatusResponse;
 use serde_json::{Value, json};
-use statedb::ShareName;
+use statedb::{ShareName, Site};
 use steering::dfs::order::{self, Services, Target};
-use steering::dfs::{Link, Namespace, links};
+use steering::dfs::{Link, Namespace};
 
 use super::findings::NeedsAttention;
 use super::output::{Rows, printable};
@@ -31,23 +30,12 @@ pub(super) enum Dfs {
         /// The address of the client.
         client: IpAddr,
     },
-    /// Points a link to another node. Applies only to links that do not switch automatically (`failover =
-    /// false` or `failback = false`).
-    Switch {
-        #[command(flatten)]
-        query: Query,
-        /// The name of the link.
-        link: String,
-        /// The id of the node that clients should try first.
-        node: u64,
-    },
 }
 
 pub(super) fn run(dfs: &Dfs) -> anyhow::Result<()> {
     match dfs {
         Dfs::Show(query) => show(query),
         Dfs::Explain { query, client } => explain(query, *client),
-        Dfs::Switch { query, link, node } => switch(query, link, *node),
     }
 }
 
@@ -76,7 +64,14 @@ fn services(status: &StatusResponse) -> Services {
     let up = status.nodes.iter().filter(|node| node.up && node.drain.is_none()).map(|node| node.node_id);
     let serving =
         status.shares.iter().filter_map(|share| Some((ShareName::new(&share.share), share.owner?.node_id)));
-    Services { up: up.collect(), serving: serving.collect() }
+    let sites =
+        status.shares.iter().filter_map(|it| Some((ShareName::new(&it.share), it.placement.as_ref()?.site)));
+    Services {
+        up: up.collect(),
+        serving: serving.collect(),
+        remote: status.nodes.iter().filter(|node| node.is_remote).map(|node| node.node_id).collect(),
+        at_remote: sites.filter(|(_, site)| *site != Site::MAIN.0).collect(),
+    }
 }
 
 /// Whether the link on disk is up to date.
@@ -151,33 +146,4 @@ fn explain(query: &Query, client: IpAddr) -> anyhow::Result<()> {
         table(&links)
     );
     query.print([document], &text)
-}
-
-fn switch(query: &Query, name: &str, node: u64) -> anyhow::Result<()> {
-    let (namespace, services) = namespace(query)?;
-    let dfs = &namespace.config;
-    ensure!(
-        dfs.keeps_first_target(),
-        "cannot switch a link while the links fail over and back automatically: set failback = false or failover = false in [samba.dfs], and restart holdfast"
-    );
-    let Some(link) = namespace.links(&services).into_iter().find(|link| link.config.name == name) else {
-        bail!("there is no link {name:?}; `holdfast dfs show` lists them");
-    };
-    let Some(server) = dfs.servers_of(link.config, &namespace.site).find(|server| server.node == node) else {
-        let nodes: BTreeSet<_> =
-            dfs.servers_of(link.config, &namespace.site).map(|server| server.node).collect();
-        bail!("cannot switch link {name} to node {node}: its possible targets are {nodes:?}");
-    };
-    ensure!(services.up.contains(&node), "cannot switch link {name}: node {node} is down or drained");
-    let wanted = server.target(link.config.share());
-    let targets = order::targets(dfs, link.config, &namespace.site, &services, Some(&wanted));
-    let link = Link { targets, ..link };
-    let first = &link.targets[0];
-    ensure!(first.server == server, "link {name} must point to {}: {}", unc(first), first.reason());
-    links::write(&link.path, &link.text())?;
-    let target = unc(first);
-    let text = format!(
-        "{name} leads to {target} now. Run this command on every other server of the namespace, too."
-    );
-    query.print([json!({ "link": name, "target": target })], &text)
 }

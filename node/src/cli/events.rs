@@ -157,6 +157,10 @@ pub(super) fn sentence(event: &Event) -> String {
         EventKind::NodeUndrained { owner } => {
             format!("{} is drained no longer: it may have clients", names::of(owner.node.0))
         }
+        EventKind::ShareMove { share, job } => {
+            let failure = job.failure.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+            format!("share {share} to {}: {}{failure}", names::of(job.order.to.node.0), job.step)
+        }
         EventKind::HookEnded(HookReport { node, program, event, failure, output }) => {
             let result =
                 failure.as_ref().map_or("has succeeded".to_owned(), |why| format!("has failed: {why}"));
@@ -224,6 +228,13 @@ fn kind_json(kind: &EventKind) -> (&'static str, serde_json::Value) {
         EventKind::NodeUndrained { owner: undrained } => {
             ("node-undrained", json!({ "owner": owner(*undrained) }))
         }
+        EventKind::ShareMove { share, job } => (
+            "share-move",
+            json!({
+                "share": share.as_str(), "job": job.id, "node_id": job.order.to.node.0,
+                "step": job.step.to_string(), "failure": job.failure.as_deref(),
+            }),
+        ),
         EventKind::HookEnded(HookReport { node, program, event, failure, output }) => (
             "hook-ended",
             json!({

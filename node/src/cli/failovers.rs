@@ -114,6 +114,9 @@ pub(super) fn failover_json(failover: &Failover) -> Value {
         "node_id": died.node_id,
         "incarnation": died.incarnation,
         "cause": cause_name(failover),
+        "share": failover.job.as_ref().map(|_| &failover.share),
+        "target_id": target(failover),
+        "failure": failure(failover),
         "time": rfc3339(began(failover)),
         "steps": failover.steps.iter().map(step).collect::<Vec<_>>(),
         "opens": opens_of(failover),
@@ -138,8 +141,14 @@ fn table(failovers: &[Failover]) -> String {
         [
             failover.id.to_string(),
             local_time(began(failover)),
-            names::of(failover.died.unwrap_or_default().node_id),
-            cause_name(failover),
+            failover.died.map_or("-".to_owned(), |died| names::of(died.node_id)),
+            match target(failover) {
+                Some(_) if failure(failover).is_some() => {
+                    format!("failed move of {}", printable(&failover.share))
+                }
+                Some(to) => format!("move of {} to {}", printable(&failover.share), names::of(to)),
+                None => cause_name(failover),
+            },
             outage(failover).map_or("-".to_owned(), |(ms, _)| seconds(ms)),
             result(failover),
         ]
@@ -174,7 +183,7 @@ pub(super) fn timeline(failover: &Failover, handles_max: usize) -> String {
     let mut text =
         format!("Failover {}, {}: {}.\n\n", failover.id, local_time(began(failover)), cause(failover),);
     for step in &failover.steps {
-        text += &format!("{:>11}  {}\n", seconds(after(failover, step.unix_ms)), sentence(failover, step));
+        text += &line(failover, step);
     }
     text += &format!("\nHandles: {}.\n", result(failover));
     if let Some((ms, until)) = outage(failover) {
@@ -210,6 +219,26 @@ pub(super) fn timeline(failover: &Failover, handles_max: usize) -> String {
     text
 }
 
+fn line(failover: &Failover, step: &FailoverStep) -> String {
+    format!("{:>11}  {}\n", seconds(after(failover, step.unix_ms)), sentence(failover, step))
+}
+
+/// The lines of [`timeline`] for the steps of a share's move, without those about its handles.
+pub(super) fn lines_of_move(failover: &Failover) -> impl Iterator<Item = String> {
+    let steps = failover.steps.iter().filter(|step| step.kind() >= FailoverStepKind::Prepare);
+    steps.map(|step| line(failover, step))
+}
+
+/// The node to which a share was to move.
+fn target(failover: &Failover) -> Option<u64> {
+    Some(failover.job.as_ref()?.order.as_ref()?.to?.node_id)
+}
+
+/// Why the move of a share has failed.
+fn failure(failover: &Failover) -> Option<&str> {
+    failover.job.as_ref()?.failure.as_deref()
+}
+
 /// Describes a step in one sentence.
 fn sentence(failover: &Failover, step: &FailoverStep) -> String {
     let died = names::of(failover.died.unwrap_or_default().node_id);
@@ -237,6 +266,21 @@ fn sentence(failover: &Failover, step: &FailoverStep) -> String {
         FailoverStepKind::FirstReclaimed => format!("the first handle is reclaimed at {node}"),
         FailoverStepKind::LastReclaimed => format!("the last of {handles} is reclaimed at {node}"),
         FailoverStepKind::Expired => format!("the last of {handles} expires"),
+        FailoverStepKind::Prepare => format!("{node} updates its copy, while the clients go on working"),
+        FailoverStepKind::Disconnect if step.node_id.is_none() => "no node admits new clients".to_owned(),
+        FailoverStepKind::Disconnect => {
+            format!("no node admits new clients, and {node} disconnects the others")
+        }
+        FailoverStepKind::Sync => format!("{node} copies the last changes"),
+        FailoverStepKind::Release => format!("{node} runs its release hooks"),
+        FailoverStepKind::TakeOver => format!("{node} runs its takeover hooks"),
+        FailoverStepKind::MoveEnded => match failure(failover) {
+            Some(why) => format!("the share goes back: {}", printable(why)),
+            None => format!(
+                "{} admits clients, and referrals lead there",
+                names::of(target(failover).unwrap_or(0))
+            ),
+        },
         FailoverStepKind::Unspecified => "a step that this version of holdfast does not know".to_owned(),
     }
 }
@@ -262,6 +306,13 @@ fn cause(failover: &Failover) -> String {
         FailoverCause::Replaced => format!("{node} had started another SMB service"),
         FailoverCause::Drained => format!("{node} was drained"),
         FailoverCause::Unhealthy => format!("{node} was unhealthy"),
+        FailoverCause::Moved => {
+            format!(
+                "the move of share {} to {}",
+                printable(&failover.share),
+                names::of(target(failover).unwrap_or(0))
+            )
+        }
         FailoverCause::Unspecified => format!("the SMB service of {node} was declared down"),
     }
 }
@@ -276,12 +327,15 @@ fn subject(open: &FailoverOpen) -> Option<Subject> {
 fn outage(failover: &Failover) -> Option<(u64, &'static str)> {
     let step = |kind| failover.steps.iter().find(|step| step.kind() == kind);
     // The clients of a drained node go on working until it disconnects them.
-    let began = step(FailoverStepKind::Disconnected).map_or(0, |step| after(failover, step.unix_ms));
+    let disconnected = step(FailoverStepKind::Disconnect).or(step(FailoverStepKind::Disconnected));
+    let began = disconnected.map_or(0, |step| after(failover, step.unix_ms));
     if failover.held.is_some() {
         return Some((after(failover, support::os::unix_ms()), "now, and it goes on"));
     }
     let (end, until) = if failover.reclaimed > 0 {
         (FailoverStepKind::FirstReclaimed, "the first handle was back")
+    } else if step(FailoverStepKind::Disconnect).is_some() {
+        (FailoverStepKind::MoveEnded, "the share admitted clients again")
     } else if step(FailoverStepKind::NoService).is_some() {
         (FailoverStepKind::ServiceRestored, "an SMB service was up again")
     } else if step(FailoverStepKind::QuorumLost).is_some()
@@ -305,10 +359,15 @@ fn after(failover: &Failover, unix_ms: u64) -> u64 {
     unix_ms.saturating_sub(failover.steps.first().map_or(0, |step| step.unix_ms))
 }
 
-/// Returns the Unix time in ms at which the SMB service was declared down or its node was drained.
+/// Returns the Unix time in ms at which the SMB service was declared down, its node was drained, or the
+/// move began.
 fn began(failover: &Failover) -> u64 {
     let is_beginning = |kind| matches!(kind, FailoverStepKind::DeclaredDown | FailoverStepKind::Drained);
-    failover.steps.iter().find(|step| is_beginning(step.kind())).map_or(0, |step| step.unix_ms)
+    failover
+        .steps
+        .iter()
+        .find(|step| is_beginning(step.kind()) || failover.job.is_some())
+        .map_or(0, |step| step.unix_ms)
 }
 
 fn seconds(ms: u64) -> String {

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use anyhow::Context;
+use anyhow::{Context, bail, ensure};
 use clap::Args;
 use daemon::config::Config;
 use daemon::setup::{founding, joining};
@@ -22,6 +22,10 @@ pub(super) struct Join {
     /// because other users of this machine can see command-line arguments.
     #[arg(env = "HOLDFAST_TOKEN", hide_env_values = true)]
     token: String,
+    /// Makes this file server a remote node. It has storage of its own, with delayed copies of the shares,
+    /// and serves a share only after `holdfast shares move`.
+    #[arg(long)]
+    remote: bool,
     #[command(flatten)]
     machine: Machine,
     #[command(flatten)]
@@ -30,7 +34,7 @@ pub(super) struct Join {
     preflight: Preflight,
 }
 
-pub(super) fn run(Join { token, machine, consent, preflight }: &Join) -> anyhow::Result<()> {
+pub(super) fn run(Join { token, remote, machine, consent, preflight }: &Join) -> anyhow::Result<()> {
     let token: Token = token.parse()?;
     let path = &machine.config;
     if joining::is_member(path)? && !joining::is_unfinished(path) {
@@ -43,13 +47,21 @@ pub(super) fn run(Join { token, machine, consent, preflight }: &Join) -> anyhow:
         };
         return print(&format!("This machine is node {} already. {done}", config.node.id)).map(drop);
     }
+    ensure!(
+        token.is_file_server || !remote,
+        "--remote needs the token of a file server, and this is a voter's"
+    );
     check_data_formats(path)?;
     let name = machine.name()?;
     let address = machine.address(|| own_address(&token))?;
     if token.is_file_server {
         match ask(joining::preview(path, &token)) {
+            Ok((preview, samba)) if *remote && (preview.is_all_active || samba.is_none()) => {
+                bail!("--remote needs a cluster in which one Samba at a time serves a share");
+            }
+            // The storage of a remote node differs by design, so it is not compared.
             Ok((preview, Some(samba))) => preflight
-                .run(&samba, Some(&preview), false)
+                .run(&samba, Some(&preview).filter(|_| !remote), false)
                 .context("nothing was changed, and the token is still valid")?,
             Ok((_, None)) => {}
             // An unfinished join may have used its token up. It has then been through the checks.
@@ -59,7 +71,7 @@ pub(super) fn run(Join { token, machine, consent, preflight }: &Join) -> anyhow:
             Err(error) => return Err(error),
         }
     }
-    let joined = ask(joining::join(path, &token, name.clone(), address.clone()))?;
+    let joined = ask(joining::join(path, &token, name.clone(), address.clone(), *remote))?;
     let config = &joined.config;
     print(&format!(
         "{name} ({address}) is node {} of the cluster {:?}, as a {}.",

@@ -32,6 +32,7 @@ This is lost, because this node may have missed changes:
   - Pending deletions of files, drains, and the history of failovers and events.
   - With clusterd: all changes of users, passwords, id mappings and registry shares while this node was
     off or drained. Deleted users and old passwords work again. Force the node that has served last.
+  - With a remote node: any move of a share while this node was off. It then serves an outdated copy.
 Until `holdfast quorum restore`, no other node serves, and none can take over from this one.";
 
 #[derive(Debug, Subcommand)]

@@ -18,10 +18,9 @@ use cluster::raft::backup as state;
 use daemon::config::{Config, retired};
 use daemon::node_file::NodeFile;
 use statedb::store::directory::MARKER;
-use steering::public_addresses::list::FILE as ADDRESSES;
 
 use super::archive::{Archive, Entry, LEN_MAX, TEMPORARY, create_file};
-use super::backup::{Backup, FILES, FORMAT, MANIFEST, Manifest};
+use super::backup::{Backup, FILES, FORMAT, KEPT_BESIDE_THE_LOG, MANIFEST, Manifest};
 
 /// The directories into which a restore may write by default, in addition to the directory that contains the
 /// configuration file.
@@ -102,9 +101,8 @@ impl Plan {
             let name = path.strip_prefix(&manifest.data_dir).ok()?;
             Some((name.display().to_string(), entry.content.clone()?))
         });
-        // Validate the files for the data directory. Skip the list of public addresses, which the sidecar
-        // validates whenever it reads the file.
-        let cluster_id = state::check(of_state.filter(|(name, _)| name != ADDRESSES).collect())?;
+        let cluster_id =
+            state::check(of_state.filter(|(name, _)| !KEPT_BESIDE_THE_LOG.contains(&&**name)).collect())?;
         let mut plan = Self { manifest, cluster_id, entries };
         if plan.manifest.format == FORMAT_OF_0_3_0 {
             plan.convert_configuration().context("its configuration is invalid")?;

@@ -1,4 +1,4 @@
-//! `holdfast shares`: lists the shares, and excludes some from protection.
+//! `holdfast shares`: lists the shares, moves them, and excludes some from protection.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,6 +12,7 @@ use toml::{Spanned, Value};
 
 use super::output::print;
 use super::query::Query;
+use super::share_moves::{self, Move, Sync};
 use super::status;
 
 /// The arguments of `holdfast shares`. The subcommand is optional.
@@ -26,6 +27,18 @@ pub(super) struct Shares {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
+    /// Moves one share to another node, which may be a remote one. It checks first, and shows each step.
+    Move(Move),
+    /// Updates a node's delayed copy of a share with its `sync` hooks. Does nothing if that node has the
+    /// current copy, so it can run on a schedule at both sites.
+    Sync(Sync),
+    /// Ends the move or the synchronisation of a share, or dismisses the warning about one that has failed.
+    Cancel {
+        #[command(flatten)]
+        query: Query,
+        /// The name of the share.
+        share: String,
+    },
     /// Excludes shares from protection, for example shares on a local disk. Run this command on each file
     /// server.
     Unprotect {
@@ -42,6 +55,9 @@ enum Verb {
 pub(super) fn run(shares: &Shares) -> anyhow::Result<()> {
     match &shares.verb {
         None => status::shares(&shares.list),
+        Some(Verb::Move(arguments)) => share_moves::move_share(arguments),
+        Some(Verb::Sync(arguments)) => share_moves::sync(arguments),
+        Some(Verb::Cancel { query, share }) => share_moves::cancel(query, share),
         Some(Verb::Unprotect { config, names }) => unprotect(config, names),
     }
 }

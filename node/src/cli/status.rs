@@ -12,7 +12,7 @@ use verdict::name_of;
 
 use super::findings::Severity;
 use super::names;
-use super::output::{Rows, bytes, length, number_of_handles, printable};
+use super::output::{Rows, bytes, length, number_of_handles, printable, rfc3339};
 use super::query::Query;
 use crate::cli::connect::Connection;
 
@@ -167,6 +167,7 @@ fn node_json(status: &StatusResponse, node: &NodeStatus) -> Value {
         "name": Some(&node.name).filter(|name| !name.is_empty()),
         "address": node.address,
         "joining": node.is_joining,
+        "remote": node.is_remote,
         "role": report.map(|report| &report.role),
         "sidecar": sidecar_state(node),
         "silent_for_ms": node.silent_for_ms,
@@ -197,6 +198,16 @@ fn node_json(status: &StatusResponse, node: &NodeStatus) -> Value {
 }
 
 fn share_json(share: &ShareStatus) -> Value {
+    let placement = share.placement.clone().unwrap_or_default();
+    let remote = |site: u64| Some(site).filter(|site| *site != statedb::Site::MAIN.0);
+    let copy = |it: &proto::pb::smb::v1::SiteCopy| {
+        let copy = it.copy.unwrap_or_default();
+        json!({
+            "remote_node_id": remote(it.site),
+            "synced": copy.synced_unix_ms.map(rfc3339),
+            "replaceable": copy.is_replaceable,
+        })
+    };
     json!({
         "share": share.share,
         "node_id": share.owner.map(|owner| owner.node_id),
@@ -206,6 +217,8 @@ fn share_json(share: &ShareStatus) -> Value {
         "outlook": name_of(share.outlook().as_str_name()),
         "opens": share.opens,
         "would_survive": share.would_survive,
+        "remote_node_id": remote(placement.site),
+        "copies": Vec::from_iter(placement.copies.iter().map(copy)),
     })
 }
 
@@ -322,7 +335,7 @@ fn nodes_table(status: &StatusResponse) -> String {
             format!("{} {}", node.node_id, printable(&node.name)),
             node.address.clone(),
             sidecar(node),
-            format!("{}{mark}", smb_service(status, node)),
+            format!("{}{}{mark}", smb_service(status, node), if node.is_remote { ", remote" } else { "" }),
             node.opens.to_string(),
             lag(status, node).map_or("-".to_owned(), |lag| lag.to_string()),
             free.map_or("-".to_owned(), |report| bytes(report.disk_free_bytes)),
@@ -353,5 +366,16 @@ fn shares_table(shares: &[ShareStatus]) -> String {
         ]
     };
     let header = ["SHARE", "SERVED BY", "NOW", "FAILOVER", "HANDLES", "WOULD SURVIVE"];
-    Rows::new(header, 0).page(shares.iter().map(row))
+    Rows::new(header, 0).page(shares.iter().map(row)) + &String::from_iter(shares.iter().flat_map(copy_lines))
+}
+
+/// One line for each delayed copy of a share.
+fn copy_lines(share: &ShareStatus) -> impl Iterator<Item = String> {
+    share.placement.iter().flat_map(|placement| &placement.copies).map(|it| {
+        let age = it.copy.and_then(|copy| copy.synced_unix_ms);
+        let age =
+            age.map_or("unknown".to_owned(), |at| verdict::ago(support::os::unix_ms().saturating_sub(at)));
+        let site = names::added_to(&statedb::Site(it.site).to_string());
+        format!("Delayed copy of {} at {site}, last synchronised: {age}\n", printable(&share.share))
+    })
 }

@@ -8,7 +8,7 @@
 //! unchanged.
 
 pub mod config;
-pub mod links;
+mod links;
 pub mod order;
 
 use std::os::unix::fs::MetadataExt;
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use cluster::replica::Replica;
 use samba::config::SambaConfig;
-use statedb::{NodeId, ShareName, State};
+use statedb::{NodeId, ShareName, Site, State};
 use support::error_chain::chain;
 use support::health_warning::HealthWarning;
 use support::os;
@@ -95,7 +95,7 @@ impl Namespace {
             let targets = order::targets(&self.config, config, &self.site, services, first);
             Link { config, path, written, targets }
         });
-        links.collect()
+        links.filter(|link| !link.targets.is_empty()).collect()
     }
 
     /// Rewrites the links that are out of date. Returns one message for each failure.
@@ -163,11 +163,18 @@ impl Services {
         };
         let serving = |link: &DfsLink| {
             let share = ShareName::new(link.share());
-            state.serving_node(&share).map(|serving| (share, serving.node.0))
+            state.assigned_node(&share).map(|serving| (share, serving.node.0))
         };
         Self {
             up: dfs.servers.iter().map(|server| server.node).filter(is_up).collect(),
             serving: dfs.links.iter().filter_map(serving).collect(),
+            remote: dfs.servers.iter().map(|it| it.node).filter(|id| state.is_remote(NodeId(*id))).collect(),
+            at_remote: state
+                .placements()
+                .iter()
+                .filter(|(_, it)| it.site != Site::MAIN)
+                .map(|(share, it)| (share.clone(), it.site.0))
+                .collect(),
         }
     }
 }

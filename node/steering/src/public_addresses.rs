@@ -11,7 +11,8 @@
 //! can start the drain, or the node can drain itself. Moving the address without a drain would not help. The
 //! old `smbd` would not notice that its clients have left, and would keep the storage, so the new node would
 //! have to refuse the clients. Only a drain (`lifecycle::drain`) disconnects the clients and releases the
-//! shares and the storage. An address is removed from the old node's interface before it moves.
+//! shares and the storage, and so does the move of a share that has addresses of its own. An address is
+//! removed from the old node's interface before it moves.
 //!
 //! In the all-active topology, any node can serve any client. In that topology, a node hands an address that
 //! has no clients to the address's preferred node, or to a node with fewer addresses. Addresses that do have
@@ -220,7 +221,9 @@ impl OwnAddresses {
         let read = |state: &State| {
             let owners: Vec<_> =
                 self.list.get().iter().map(|entry| owner_of(state, &entry.address)).collect();
-            (owners, state.is_drained(self.replica.id()), state.settings().copied())
+            let moving =
+                Vec::from_iter(self.list.get().iter().map(|it| state.is_address_moving(&key(&it.address))));
+            (owners, moving, state.is_drained(self.replica.id()), state.settings().copied())
         };
         loop {
             lease.mark_unchanged();
@@ -274,6 +277,11 @@ impl OwnAddresses {
         }
     }
 
+    /// Brings the interfaces in line with the replicated state at once.
+    pub async fn refresh(&self) {
+        self.update(&mut *self.machine.lock().await).await;
+    }
+
     /// Releases all addresses of this node. Call it only when the node serves no share any more.
     pub async fn free_all(&self) {
         let Some(own) = self.serving() else { return };
@@ -316,6 +324,7 @@ impl OwnAddresses {
         // A drained node may renew the addresses that it holds, but must not add any. Otherwise a sidecar
         // that restarts during a drain would bring back addresses that were already withdrawn.
         wanted.retain(|address| !is_drained || held.contains_key(address));
+        self.replica.read(|state| wanted.retain(|address| !state.is_address_moving(&key(address))));
         let announced_for = self.announced_for();
         let is_settled = |address: &IpAddr| {
             held.get(address).and_then(|held| held.added_at).is_some_and(|at| at.elapsed() >= announced_for)
@@ -679,6 +688,7 @@ fn takers(state: &State, group: &AddressGroup) -> Vec<Owner> {
 fn candidates(state: &State) -> Vec<Owner> {
     let up = state
         .nodes()
+        .filter(|(id, _)| !state.is_remote(*id))
         .filter(|(id, node)| node.can_serve() && node.drained_at.is_none() && !has_ctdbd(state, *id));
     up.map(|(id, node)| Owner { node: id, incarnation: node.incarnation }).collect()
 }

@@ -113,6 +113,7 @@ topics! {
     Remediation "remediation" Note;
     Clients "clients" Warning;
     Spare "spare" Warning;
+    Copy "copy" Warning;
     Addresses "addresses" Warning;
     Setup "setup" Warning;
     Settings "settings" Note;

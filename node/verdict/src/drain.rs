@@ -54,7 +54,15 @@ impl Checks {
         let unknown = NodeStatus { node_id: drained, ..NodeStatus::default() };
         let source = nodes.iter().find(|node| node.node_id == drained).unwrap_or(&unknown);
         checks.add_losses(source, losses);
-        checks.add_targets(verdict, source, &others);
+        if !source.is_remote {
+            checks.add_targets(verdict, source, &others);
+        }
+        for share in
+            verdict.shares.iter().filter(|it| it.placement.as_ref().is_some_and(|it| it.site == drained))
+        {
+            let share = &share.share;
+            checks.warnings.push(format!("no other node can serve share {share}: move it first"));
+        }
         checks
     }
 
@@ -89,12 +97,14 @@ impl Checks {
                 || found.shares.iter().any(|share| used.contains(share));
             concerns(found, target)
                 && is_file_server(target)
+                && !target.is_remote
                 && !is_idle
                 && is_used
                 && is_worse(found, source)
         };
         let is_sound = |target: &&NodeStatus| {
             is_file_server(target)
+                && !target.is_remote
                 && (target.up || !verdict.needs_smbd)
                 && !target.is_unhealthy
                 && (target.is_ready || !source.is_ready)

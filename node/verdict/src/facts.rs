@@ -47,6 +47,22 @@ pub fn compare<'a>(nodes: impl IntoIterator<Item = (u64, &'a [Facts])>) -> Vec<D
     kinds.values().flat_map(compare_kind).collect()
 }
 
+/// The differences between a remote node and the main site that matter once a share has moved: those in the
+/// accounts, to which the owners and ACLs of the copied files refer. The storage differs by design.
+pub fn compare_remote<'a>(
+    main: impl IntoIterator<Item = (u64, &'a [Facts])>,
+    remote: (u64, &'a [Facts]),
+) -> Vec<Difference> {
+    let is_of_accounts = |id: &str| [Topic::Identity, Topic::Users].iter().any(|topic| topic.id() == id);
+    let reference = main.into_iter().find(|(_, facts)| facts.iter().any(|kind| is_of_accounts(&kind.id)));
+    let mut differences = compare(reference.into_iter().chain([remote]));
+    differences.retain(|difference| is_of_accounts(&difference.finding.id));
+    for Difference { finding, .. } in &mut differences {
+        (finding.id, finding.node_ids) = (Topic::Copy.id().into(), vec![remote.0]);
+    }
+    differences
+}
+
 /// The protected shares that any of these nodes has in its `smb.conf`, in order.
 pub fn offered<'a>(nodes: impl IntoIterator<Item = &'a [Facts]>) -> Vec<String> {
     let lists = nodes.into_iter().flatten().filter(|kind| lists_shares(kind));

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use proto::pb::ops::v1::{Awaited, Condition, Finding, Level, NodeStatus, Obligation, Standing, Wait};
+use statedb::Site;
 use support::health_warning::{Effect, Topic};
 
 use crate::draft::{self, Draft};
@@ -71,7 +72,7 @@ pub(crate) fn gather(evidence: &Evidence<'_>) -> Vec<Finding> {
     // A standby does not have the storage mounted. So if every file server is a standby, the storage may be
     // mounted nowhere. Warn about each standby then, even if it has recently taken over successfully.
     let standbys = Vec::from_iter(all.iter_mut().filter(|draft| Topic::Standby.is_of(&draft.finding)));
-    if standbys.len() == nodes.iter().filter(|node| is_file_server(node)).count() {
+    if standbys.len() == nodes.iter().filter(|node| is_file_server(node) && !node.is_remote).count() {
         standbys.into_iter().for_each(|draft| draft.finding.set_level(Level::Warning));
     }
     all.extend(clocks_apart(nodes).map(Draft::complete));
@@ -95,6 +96,16 @@ pub(crate) fn shown(
         shown.retain(|found| !symptoms.iter().any(|topic| topic.is_of(found)));
         return without_consequences(shown);
     }
+    // What is wrong with a node that has only delayed copies fails no client.
+    let has_only_copies = |id: &u64| {
+        evidence.nodes.iter().any(|it| it.node_id == *id && it.is_remote)
+            && rows.iter().all(|it| it.site.0 != *id)
+    };
+    for found in shown.iter_mut().filter(|found| Effect::of(found).refutes(&table::ALL[2..])) {
+        if !found.node_ids.is_empty() && found.node_ids.iter().all(has_only_copies) {
+            found.set_level(Level::Warning);
+        }
+    }
     let nodes = evidence.nodes.iter().enumerate();
     let unexplained = nodes.filter_map(|(index, node)| {
         let found = why_unproved(node, evidence, rows.iter().map(|row| (row, row.cells[index])))?;
@@ -106,12 +117,16 @@ pub(crate) fn shown(
     shown.extend(evidence.waits.iter().filter(is_shown).map(|wait| about_wait(wait, waits.contains(wait))));
     let free = evidence.addresses.iter().filter(|address| address.holder.is_none());
     let free = Vec::from_iter(free.map(|address| address.address.as_str())).join(", ");
-    if !free.is_empty() && evidence.nodes.iter().any(|node| node.up && node.drain.is_none()) {
+    if !free.is_empty() && evidence.nodes.iter().any(|it| it.up && it.drain.is_none() && !it.is_remote) {
         let text = format!("clients cannot connect to {free}: no node has taken this public address");
         shown.push(Topic::Addresses.finding(text));
     }
     if condition == Condition::NoSpare {
         shown.extend(without_spare(&evidence.nodes));
+        shown.extend(rows.iter().filter(|row| row.site != Site::MAIN).map(|Row { share, site, .. }| {
+            Topic::Spare
+                .in_shares([share], format!("only {site} can serve share {share}, until it is moved back"))
+        }));
     }
     without_consequences(sorted(shown))
 }
@@ -228,7 +243,11 @@ fn add_standby(node: &NodeStatus, evidence: &Evidence<'_>, all: &mut Vec<Draft>)
         Vec::from_iter(all.extract_if(.., |draft| is_own(draft, Topic::Standby)).map(|it| it.finding));
     let is_stopped = !node.up && has_reported(node) && has_samba(node);
     let why = match lacks.last() {
-        _ if node.drain.is_some() => return,
+        _ if node.drain.is_some() || (node.is_remote && !is_stopped) => return,
+        _ if node.is_remote => {
+            let text = "no share can move there, because no smbd is connected to its sidecar: see `systemctl status smbd`";
+            return all.push(Draft::about(node.node_id, Topic::Stopped.finding(text)));
+        }
         Some(found) => &found.text,
         None if is_stopped && evidence.needs_smbd() => {
             let text = "it cannot take clients over, because no smbd is connected to its sidecar: see `systemctl status smbd`";

@@ -9,7 +9,7 @@
 //! | `shares` | What follows from the table for one share? |
 //! | [`prediction`] | Would one open come back? |
 //! | [`drain`] | Would a node's clients be worse off elsewhere? |
-//! | `findings`, [`facts`] | What has been found, and which of it is shown? |
+//! | `findings`, [`facts`], `copies` | What has been found, and which of it is shown? |
 //!
 //! # What must stay true
 //!
@@ -18,6 +18,7 @@
 
 #![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
 
+mod copies;
 mod draft;
 pub mod drain;
 pub mod facts;
@@ -37,8 +38,10 @@ use proto::pb::ops::v1::{
     Standing, Wait,
 };
 use proto::pb::smb::v1::Owner;
-use support::health_warning::Topic;
+use statedb::{Placement, Site};
+use support::health_warning::{Effect, Topic};
 
+pub use self::copies::ago;
 use self::facts::Difference;
 use self::prediction::Census;
 use self::shares::{Answer, Cluster};
@@ -72,10 +75,12 @@ pub struct Evidence<'a> {
     pub are_all_active: bool,
     /// The longest time that a disk sync may take under the cluster's configured timeouts.
     pub disk_sync_max: Duration,
-    /// The protected shares that any file server has in its `smb.conf`, in order.
+    /// The protected shares that any file server of the main site has in its `smb.conf`, in order.
     pub offered: &'a [String],
     /// The serving node of each share that has one.
     pub serving: BTreeMap<String, Owner>,
+    /// The placement of each share that has one.
+    pub placements: BTreeMap<String, Placement>,
     /// The replicated opens.
     pub census: Option<&'a Census>,
     /// The public addresses that Holdfast moves.
@@ -100,7 +105,12 @@ impl Evidence<'_> {
     /// may start `smbd` during the failover. We assume that there is none if Holdfast moves the public
     /// addresses itself, if all nodes are active, or if no `smbd` runs anywhere.
     fn needs_smbd(&self) -> bool {
-        self.moves_addresses() || self.are_all_active || !self.nodes.iter().any(|node| node.up)
+        self.moves_addresses() || self.are_all_active || !self.nodes.iter().any(|it| it.up && !it.is_remote)
+    }
+
+    /// The site that has the current copy of a share.
+    fn current_site(&self, share: &str) -> Site {
+        self.placements.get(share).map_or(Site::MAIN, |placement| placement.site)
     }
 }
 
@@ -162,7 +172,10 @@ impl Verdict {
             .iter()
             .map(|answer| &answer.status)
             .any(|share| share.service() > Service::FailingOver || share.outlook() == Outlook::WouldFail);
-        let findings = findings::shown(&evidence, &all_findings, &rows, &waits, condition);
+        let mut findings = findings::shown(&evidence, &all_findings, &rows, &waits, condition);
+        let shares =
+            Vec::from_iter(answers.iter().map(|it| it.status.clone()).filter(|it| !it.share.is_empty()));
+        findings.extend(copies::findings(&evidence, &shares));
         let reports = evidence.nodes.iter().filter_map(|node| node.report.as_ref());
         let mut verdict = Self {
             has_quorum: evidence.has_quorum,
@@ -170,7 +183,7 @@ impl Verdict {
             failure_tolerance: decisive.iter().map(|answer| answer.tolerance).min().unwrap_or(0),
             relaxed_shares: reports.flat_map(|report| report.relaxed_shares.iter().cloned()).collect(),
             open_files: open_files(&evidence.nodes, &answers),
-            shares: Vec::from_iter(answers.into_iter().map(|it| it.status).filter(|it| !it.share.is_empty())),
+            shares,
             findings,
             waits,
             all_findings,
@@ -223,11 +236,23 @@ impl Verdict {
     pub fn able(&self) -> impl Iterator<Item = u64> {
         let is_able = |node: &&NodeStatus| {
             node.is_ready
+                && !node.is_remote
                 && is_file_server(node)
                 && !self.is_last_resort(node)
                 && standing(node, &[Obligation::Storage, Obligation::Fence]) != Standing::Refuted
         };
         self.nodes.iter().filter(is_able).map(|node| node.node_id)
+    }
+
+    /// What a node has found that would keep it from serving a share that is moved there.
+    pub fn obstacles_to_move(&self, share: &str, node_id: u64) -> Vec<String> {
+        let is_in_share =
+            |found: &Finding| found.shares.is_empty() || found.shares.iter().any(|it| it == share);
+        let own =
+            self.all_findings.iter().filter(|found| found.node_ids.contains(&node_id) && is_in_share(found));
+        let harms =
+            |found: &&Finding| Effect::of(found).refutes(&table::ALL[2..]) || Topic::Copy.is_of(found);
+        own.filter(harms).map(|found| found.text.clone()).collect()
     }
 
     /// Whether some clients of `node` may be failing.
@@ -266,9 +291,14 @@ impl Verdict {
         let Some(node) = self.nodes.iter().find(|node| node.node_id == node_id) else {
             return Some("this node is not a member of the cluster");
         };
-        let is_spare = !node.serves_shares
+        let has_share = |share: &ShareStatus| share.placement.as_ref().is_some_and(|it| it.site == node_id);
+        let is_spare = !node.is_remote
+            && !node.serves_shares
             && node.public_addresses.is_empty()
-            && self.nodes.iter().any(|other| other.serves_shares && other.up && other.drain.is_none());
+            && self
+                .nodes
+                .iter()
+                .any(|other| other.serves_shares && !other.is_remote && other.up && other.drain.is_none());
         Some(match () {
             () if !self.has_quorum => "no leader with a quorum is reachable",
             () if node.drain.is_some() => "this node is drained",
@@ -277,6 +307,7 @@ impl Verdict {
             }
             () if !node.is_ready => "this node cannot commit; `holdfast status` says why",
             () if !node.up => "no SMB service runs on this node",
+            () if node.is_remote && !self.shares.iter().any(has_share) => "this node has only delayed copies",
             () if is_spare => "other nodes serve the shares",
             () => return None,
         })
@@ -306,11 +337,15 @@ fn condition(answers: &[&Answer]) -> Condition {
 /// Fills in the fields of the node at `index` that follow from its column of the table.
 fn judge_node(evidence: &Evidence<'_>, rows: &[Row], index: usize) -> NodeStatus {
     let node = &evidence.nodes[index];
+    let mut own = Vec::from_iter(rows.iter().filter(|row| row.site == site_of(node)));
+    if own.is_empty() {
+        own.extend(rows);
+    }
     // A share that works nowhere, or is local, is no reason to prefer another node.
     let mut decisive =
-        Vec::from_iter(rows.iter().filter(|row| !row.is_broken && !row.is_absent && !row.is_local));
+        Vec::from_iter(own.iter().filter(|row| !row.is_broken && !row.is_absent && !row.is_local));
     if decisive.is_empty() {
-        decisive.extend(rows);
+        decisive.extend(&own);
     }
     let worst = decisive.iter().fold(Cells::default(), |worst, row| worst.or_worse(row.cells[index]));
     let can_commit = has_reported(node) && !worst.refutes(&[Obligation::Commit]);
@@ -320,12 +355,13 @@ fn judge_node(evidence: &Evidence<'_>, rows: &[Row], index: usize) -> NodeStatus
         && can_commit
         && table::has_started(node)
         && !worst.refutes(table::TO_BE_READY)
-        && !rows.iter().all(|row| row.cells[index].refutes(&[Obligation::Share]))
+        && !own.iter().all(|row| row.cells[index].refutes(&[Obligation::Share]))
         && !node.is_unhealthy;
     NodeStatus {
         votes: can_commit && !node.is_joining && node.report.as_ref().is_some_and(|it| !it.is_learner),
         is_ready,
         can_take_over: is_ready
+            && !node.is_remote
             && is_file_server(node)
             && (node.up || !evidence.needs_smbd())
             && worst.worst(table::ALL) < Standing::Unproved,
@@ -352,8 +388,17 @@ fn wait_for_declaration(node: &NodeStatus) -> Option<Wait> {
         node_id: Some(node.node_id),
         awaited: Awaited::Declaration.into(),
         lasted_ms: node.silent_for_ms.unwrap_or(0),
-        holds_all: false,
+        ..Wait::default()
     })
+}
+
+fn site_of(node: &NodeStatus) -> Site {
+    if node.is_remote { Site(node.node_id) } else { Site::MAIN }
+}
+
+/// Whether two nodes see the same storage.
+pub fn are_at_one_site(one: &NodeStatus, other: &NodeStatus) -> bool {
+    site_of(one) == site_of(other)
 }
 
 /// How many votes a quorum needs.

@@ -10,6 +10,8 @@
 //! | `open NODE SHARE SAFE DIRTY` | the node has so many opens in the share |
 //! | `address NODE` | the node holds a public address; node 0 leaves it free |
 //! | `wait NODE AWAITED SECONDS` | the node's clients wait |
+//! | `copy NODE SHARE STATE` | the remote node's copy is `delayed`, `diverged` or `current` |
+//! | `days DAYS` | so many days pass |
 //! | `no-quorum` | the quorum is lost |
 //! | `status`, `nodes`, `drain NODE` | print the verdict |
 
@@ -37,6 +39,7 @@ const STATES: &[(&str, Change)] = &[
     ("drained", |node| node.drain = Some(1)),
     ("stopped", |node| (node.drain, node.is_stopped) = (Some(1), true)),
     ("unhealthy", |node| (node.drain, node.is_unhealthy) = (Some(1), true)),
+    ("remote", |node| node.is_remote = true),
     ("drilled", |node| node.took_over_unix_ms = Some(0)),
     ("slow", |node| (node.response_ms, node.sync_us) = (700, 70_000)),
     ("skewed", |node| node.clock_ahead_ms = -3_000),
@@ -95,7 +98,8 @@ impl Site {
     }
 
     fn change(&mut self, command: &str, id: u64, words: &[&str]) -> Result<()> {
-        let Evidence { nodes, addresses, waits, serving, are_all_active, .. } = &mut self.evidence;
+        let Evidence { nodes, addresses, waits, serving, are_all_active, placements, .. } =
+            &mut self.evidence;
         let holder = Some(id).filter(|id| *id != 0);
         let ids = nodes.iter().map(|node| node.node_id).collect();
         let node = nodes.get_mut(id.max(1) as usize - 1).ok_or("there is no such node")?;
@@ -130,6 +134,14 @@ impl Site {
                     serving.insert((*share).into(), Owner { node_id: id, incarnation: 1 });
                 }
             }
+            ("copy", [share, state]) => {
+                let (remote, main) = (statedb::Site(id), statedb::Site::MAIN);
+                let (site, other) = if *state == "current" { (remote, main) } else { (main, remote) };
+                let copy =
+                    statedb::DelayedCopy { synced_unix_ms: Some(0), is_replaceable: *state != "diverged" };
+                let placement = statedb::Placement { site, copies: [(other, copy)].into(), ..<_>::default() };
+                placements.insert((*share).into(), placement);
+            }
             ("address", []) => {
                 let address = format!("192.0.2.{}", 10 + addresses.len());
                 node.public_addresses.extend(holder.map(|_| address.clone()));
@@ -139,7 +151,7 @@ impl Site {
                 let awaited = Awaited::from_str_name(&format!("AWAITED_{}", awaited.to_uppercase()));
                 let awaited = awaited.ok_or("clients cannot wait for that")?.into();
                 let lasted_ms = seconds.parse::<u64>()? * 1000;
-                waits.push(Wait { node_id: holder, awaited, lasted_ms, holds_all: *are_all_active });
+                waits.push(Wait { node_id: holder, awaited, lasted_ms, holds_all: *are_all_active, job: 0 });
             }
             _ => return Err(format!("there is no command {command} with these arguments").into()),
         }
@@ -181,6 +193,7 @@ impl goldenscript::Runner for Site {
             ("cluster", [servers, voters, rest @ ..]) => {
                 *self = Self::new(servers.parse()?, voters.parse()?, rest == ["all-active"]);
             }
+            ("days", [days]) => self.evidence.unix_ms += days.parse::<u64>()? * 24 * 60 * 60 * 1000,
             ("no-quorum", []) => self.evidence.has_quorum = false,
             ("status", []) => return self.status(),
             ("nodes", []) => return Ok(self.nodes()),

@@ -4,9 +4,12 @@
 use std::collections::BTreeSet;
 
 use proto::pb::ops::v1::{Awaited, NodeStatus, Obligation, Outlook, Service, ShareStatus, Standing, Wait};
+use statedb::Site;
 
 use crate::table::{ALL, Cells, OF_ANY_NODE, OF_SOURCE, Row, TO_SERVE};
-use crate::{Address, Evidence, has_reported, has_samba, is_file_server, is_out_of_service, majority};
+use crate::{
+    Address, Evidence, has_reported, has_samba, is_file_server, is_out_of_service, majority, site_of,
+};
 
 /// The verdict on one share.
 pub(crate) struct Answer {
@@ -38,9 +41,11 @@ impl<'a> Cluster<'a> {
     }
 
     pub(crate) fn answer(&self, row: &Row<'_>) -> Answer {
-        let entries = Vec::from_iter(self.evidence.nodes.iter().zip(&row.cells));
+        let (entries, elsewhere): (Vec<_>, Vec<_>) =
+            self.evidence.nodes.iter().zip(&row.cells).partition(|(node, _)| site_of(node) == row.site);
+        let placement = self.evidence.placements.get(&row.share);
         let owner = self.evidence.serving.get(&row.share).copied();
-        let addresses = self.addresses_of(&row.share);
+        let addresses = if row.site == Site::MAIN { self.addresses_of(&row.share) } else { Vec::new() };
         // The census may be some seconds old.
         let has_opens = |node: &NodeStatus| {
             node.opens > 0 && row.census.is_some_and(|census| census.holders.contains(&node.node_id))
@@ -53,6 +58,7 @@ impl<'a> Cluster<'a> {
         let fronts = Vec::from_iter(entries.iter().copied().filter(has_clients));
         let has_free_address = addresses.iter().any(|address| address.holder.is_none());
         let holds_clients = |wait: &&Wait| match wait.node_id {
+            _ if wait.job != 0 => placement.and_then(|it| it.running()).is_some_and(|job| job.id == wait.job),
             Some(id) => wait.holds_all || fronts.iter().any(|(node, _)| node.node_id == id),
             None => has_free_address,
         };
@@ -66,7 +72,7 @@ impl<'a> Cluster<'a> {
             () => self.service(&entries, &fronts, has_free_address),
         };
         let (outlook, tolerance) =
-            if row.is_local { (Outlook::Local, 0) } else { self.outlook(&entries, &fronts) };
+            if row.is_local { (Outlook::Local, 0) } else { self.outlook(&entries, &elsewhere, &fronts) };
         let (opens, surviving) = row.census.map_or((0, 0), |census| (census.opens, census.surviving));
         Answer {
             status: ShareStatus {
@@ -76,6 +82,7 @@ impl<'a> Cluster<'a> {
                 service: service.into(),
                 outlook: outlook.into(),
                 would_survive: if outlook <= Outlook::Unverified { surviving } else { 0 },
+                placement: placement.map(Into::into),
                 node_ids: fronts.iter().map(|(node, _)| node.node_id).collect(),
             },
             tolerance: u32::try_from(tolerance).unwrap_or(u32::MAX),
@@ -135,8 +142,14 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// What would happen if one of the share's nodes died now, and how many nodes may fail.
-    fn outlook(&self, entries: &[Entry<'_>], fronts: &[Entry<'_>]) -> (Outlook, usize) {
+    /// What would happen if one of the share's nodes died now, and how many nodes may fail. `elsewhere` are
+    /// the nodes of the other sites.
+    fn outlook(
+        &self,
+        entries: &[Entry<'_>],
+        elsewhere: &[Entry<'_>],
+        fronts: &[Entry<'_>],
+    ) -> (Outlook, usize) {
         let candidates = Vec::from_iter(entries.iter().copied().filter(|(node, _)| self.is_in_service(node)));
         let available = Vec::from_iter(candidates.iter().copied().filter(|entry| self.is_available(entry)));
         let mut sources = Vec::from_iter(fronts.iter().copied().filter(|(node, _)| node.up));
@@ -146,14 +159,15 @@ impl<'a> Cluster<'a> {
         let fails_after = |source: &Entry<'_>| {
             source.1.refutes(OF_SOURCE) || self.may_fail_at(&without(&candidates, source))
         };
-        if entries.iter().any(|(_, cells)| cells.refutes(OF_ANY_NODE)) || sources.iter().any(fails_after) {
+        let all = || entries.iter().chain(elsewhere);
+        if all().any(|(_, cells)| cells.refutes(OF_ANY_NODE)) || sources.iter().any(fails_after) {
             return (Outlook::WouldFail, 0);
         }
         let successors = |source: &Entry<'_>| {
             without(&available, source).iter().filter(|(_, cells)| !cells.refutes(ALL)).count()
         };
         // Without any SMB service there is no handle to lose.
-        let only_votes = entries.iter().all(|(node, _)| !node.up && !has_samba(node) && node.drain.is_none());
+        let only_votes = all().all(|(node, _)| !node.up && !has_samba(node) && node.drain.is_none());
         let spares = sources.iter().map(successors).min().unwrap_or(if only_votes { usize::MAX } else { 0 });
         let spares = spares.min(self.spare_votes);
         let doubt = |(node, cells): &Entry<'_>| match () {
@@ -161,7 +175,7 @@ impl<'a> Cluster<'a> {
             () if node.votes || (node.up && !has_reported(node)) => cells.worst(&[Obligation::Commit]),
             () => Standing::Unspecified,
         };
-        match entries.iter().map(doubt).max().unwrap_or_default() {
+        match all().map(doubt).max().unwrap_or_default() {
             _ if spares == 0 => (Outlook::NoSpare, 0),
             Standing::Unproved | Standing::Refuted => (Outlook::Unverified, 0),
             Standing::Standby | Standing::Untried => (Outlook::Unverified, spares),

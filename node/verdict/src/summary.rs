@@ -85,6 +85,7 @@ pub(crate) fn who_waits(wait: &Wait) -> String {
     match wait.node_id {
         Some(id) if wait.holds_all => format!("the clients of node {id}, and all that open a file,"),
         Some(id) => format!("the clients of node {id}"),
+        None if wait.job != 0 => "the clients of a share".to_owned(),
         None => "the clients of a public address".to_owned(),
     }
 }
@@ -95,6 +96,7 @@ pub(crate) fn awaited(wait: &Wait) -> &'static str {
         Awaited::Release => "for it to release the storage or to be fenced",
         Awaited::Fence => "for its storage fence",
         Awaited::Drain => "for its drain",
+        Awaited::Move => "for it to move",
         Awaited::Address => "for a node to take it",
         Awaited::Takeover | Awaited::Unspecified => "for their handles",
     }

@@ -7,10 +7,11 @@ use proto::pb::ops::v1::Obligation::{
     Share, Storage,
 };
 use proto::pb::ops::v1::{Cell, Finding, NodeReport, NodeStatus, Obligation, Standing};
+use statedb::Site;
 use support::health_warning::{Effect, Topic};
 
 use crate::prediction::ShareCensus;
-use crate::{Evidence, concerns, has_reported, has_samba, is_out_of_service};
+use crate::{Evidence, are_at_one_site, concerns, has_reported, has_samba, is_out_of_service, site_of};
 
 /// How long the result of a check stays valid. Even the least frequent one runs once a minute.
 const COUNTS_FOR_MS: u64 = 180_000;
@@ -71,6 +72,13 @@ impl Cells {
         self.worst(obligations) == Standing::Refuted
     }
 
+    /// The cells of a node that matters to a share only through its vote.
+    fn as_voter(self) -> Self {
+        let mut cells = Self::default();
+        [Commit, Quorum].into_iter().for_each(|it| cells.worsen(it, self.worst(&[it])));
+        cells
+    }
+
     pub(crate) fn or_worse(self, other: Self) -> Self {
         Self(std::array::from_fn(|index| self.0[index].max(other.0[index])))
     }
@@ -108,6 +116,8 @@ impl Cells {
 pub(crate) struct Row<'a> {
     /// Empty in the only row of a cluster that has no share. That row stands for any share.
     pub(crate) share: String,
+    /// The site that has its current copy. The nodes of other sites only vote.
+    pub(crate) site: Site,
     pub(crate) census: Option<&'a ShareCensus>,
     /// The cells of each node, in the order of `Evidence::nodes`.
     pub(crate) cells: Vec<Cells>,
@@ -126,6 +136,10 @@ pub(crate) fn rows<'a>(evidence: &Evidence<'a>, findings: &[Finding]) -> Vec<Row
     let with_opens = evidence.census.into_iter().flat_map(|census| census.shares.keys());
     let mut shares = BTreeSet::from_iter(evidence.offered.iter().chain(evidence.serving.keys()));
     shares.extend(with_opens);
+    // A share that the main site has deleted is forgotten, but not one that it cannot report.
+    let main_reports = evidence.nodes.iter().any(|node| !node.is_remote && has_samba(node));
+    let placed = evidence.placements.iter().filter(|(_, it)| it.site != Site::MAIN || !main_reports);
+    shares.extend(placed.map(|(share, _)| share));
     let any_share = String::new();
     shares.extend(shares.is_empty().then_some(&any_share));
     let about_local = findings.iter().filter(|found| Topic::LocalShare.is_of(found));
@@ -134,15 +148,28 @@ pub(crate) fn rows<'a>(evidence: &Evidence<'a>, findings: &[Finding]) -> Vec<Row
         |node: &NodeStatus| has_samba(node) && !is_out_of_service(node, evidence.moves_addresses());
     let row = |share: &String| {
         let census = evidence.census.and_then(|census| census.shares.get(share));
-        let is_offered = evidence.offered.binary_search(share).is_ok();
-        let cells = Vec::from_iter(columns.iter().map(|column| column.in_share(share, is_offered, census)));
-        let in_service = evidence.nodes.iter().zip(&cells).filter(|(node, _)| is_in_service(node));
+        let site = evidence.current_site(share);
+        let is_offered = site != Site::MAIN || evidence.offered.binary_search(share).is_ok();
+        let cells = Vec::from_iter(columns.iter().map(|column| match site_of(column.node) == site {
+            true => column.in_share(share, is_offered, census),
+            false => column.in_all_shares.as_voter(),
+        }));
+        let nodes = evidence.nodes.iter().zip(&cells);
+        let in_service = nodes.filter(|(node, _)| site_of(node) == site && is_in_service(node));
         let standings = Vec::from_iter(in_service.map(|(_, cells)| cells.worst(&[Storage, Share])));
         let is_absent = !standings.is_empty() && standings.iter().all(|it| *it == Standing::Standby);
         let best =
             standings.into_iter().filter(|it| ![Standing::Standby, Standing::Unspecified].contains(it)).min();
         let is_broken = best == Some(Standing::Refuted);
-        Row { share: share.clone(), census, cells, is_broken, is_absent, is_local: local.contains(share) }
+        Row {
+            share: share.clone(),
+            site,
+            census,
+            cells,
+            is_broken,
+            is_absent,
+            is_local: local.contains(share),
+        }
     };
     shares.into_iter().map(row).collect()
 }
@@ -220,7 +247,7 @@ fn age(report: &NodeReport, check: Topic) -> Option<u64> {
 /// unless they may be at different sites.
 fn reached(node: &NodeStatus, nodes: &[NodeStatus]) -> Standing {
     let listens = |report: &&NodeReport| !report.smb_address.is_empty();
-    let others = nodes.iter().filter(|other| other.node_id != node.node_id);
+    let others = nodes.iter().filter(|other| other.node_id != node.node_id && are_at_one_site(other, node));
     let mut peers = others.filter_map(|other| other.report.as_ref()).filter(listens).peekable();
     let Some(report) = node.report.as_ref().filter(listens).filter(|_| peers.peek().is_some()) else {
         return Standing::Unspecified;

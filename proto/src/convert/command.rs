@@ -27,7 +27,8 @@ message_fields!(LogId = pb::LogId);
 oneofs! {
     Command = PbCommand {
         empty: ExpireOpens ComputeDigest Barrier Canary;
-        value: ChangeSettings Observe ReportHook ChangeDatabases Remediate ChangeFenceTarget SetAddressList;
+        value: ChangeSettings Observe ReportHook ChangeDatabases Remediate ChangeFenceTarget SetAddressList
+            ChangePlacement;
         one:
             CloseOpen { open } = CloseOpen, DrainNode { node } = DrainNode,
             UndrainNode { node } = UndrainNode, StopNode { node } = StopNode, StartNode { node } = StartNode;

@@ -1,8 +1,8 @@
 //! Conversions of enumerations without data, with one table for each.
 
 use statedb::{
-    Arbiter, CloseReason, CreateAction, DrainCause, Durability, LeaseVersion, OplockState, RemediationLimit,
-    Step,
+    Arbiter, CloseReason, CreateAction, DrainCause, Durability, JobKind, JobStep, LeaseVersion, OplockState,
+    RemediationLimit, Step,
 };
 
 use super::field::*;
@@ -50,11 +50,13 @@ enumerations! {
     CloseReason = events::CloseReason {
         Expired, Purged, Operator, Dirty, FileChanged, FileRolledBack,
         FileMissing, OtherDevice, OtherSharePath, SeveralOpens, SambaRefused, UserBudget, ClusterBudget,
-        TooLarge, DiskFull, NotReplicated, FenceFailed
+        TooLarge, DiskFull, NotReplicated, FenceFailed, OtherSite
     }
     CreateAction or Opened = pb::CreateAction { Superseded, Opened, Created, Overwritten }
     DrainCause = storage::DrainCause { Unhealthy, Stop; Operator = Unspecified }
     Durability = pb::Durability { Resilient, Persistent; DurableV1 = V1, DurableV2 = V2 }
+    JobKind = pb::JobKind { Sync, Move, Disaster }
+    JobStep = pb::JobStep { Prepare, Disconnect, Sync, Release, TakeOver, Ended }
     LeaseVersion = pb::LeaseVersion { V1, V2 }
     OplockState = pb::OplockState { Held, Breaking }
     RemediationLimit = storage::RemediationLimit { Report, Cordon, Drain, EndSmbd; Fence = Unspecified }

@@ -23,6 +23,7 @@ oneofs! {
             NodeDrained { owner } = NodeDrained, NodeUndrained { owner } = NodeUndrained;
         message:
             Remediation = pb::Remediation { owner, step, reason }
+            ShareMove = pb::ShareMove { share, job }
             Reclaimed = pb::Reclaimed { owner; open = durable_file_id }
             ReclaimRefused = pb::ReclaimRefused { owner, rejection; open = durable_file_id }
             OpenClosed = pb::OpenClosed { reason; open = durable_file_id }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use statedb::{
     AccessMask, ClientGuid, ClusterVersion, CreateGuid, CreateOptions, Directory, DurableFileId, ImageDigest,
-    LeaseEpoch, LeaseKey, LeaseState, Millis, NameHash, PublicAddress, ShareAccess, Sid,
+    LeaseEpoch, LeaseKey, LeaseState, Millis, NameHash, PublicAddress, ShareAccess, Sid, Site,
 };
 pub(super) use statedb::{Incarnation, Instance, NodeId, ShareName, Timestamp};
 
@@ -73,7 +73,7 @@ macro_rules! newtypes {
 }
 newtypes! {
     u32: AccessMask ClusterVersion CreateOptions LeaseEpoch LeaseState ShareAccess;
-    u64: DurableFileId ImageDigest Incarnation Millis NameHash NodeId Timestamp;
+    u64: DurableFileId ImageDigest Incarnation Millis NameHash NodeId Site Timestamp;
     Vec<u8>: ClientGuid CreateGuid Instance LeaseKey;
     String: Sid;
 }
@@ -317,5 +317,29 @@ macro_rules! oneof_messages {
         }
 
         message_fields!($checked = $module::$message);
+    )+};
+}
+
+/// Implements `Field` for maps, which are encoded as lists of key-value messages.
+macro_rules! maps {
+    ($($key_type:ty => $value_type:ty = pb::$message:ident { $key:ident, $value:ident })+) => {$(
+        impl Field<Vec<pb::$message>> for BTreeMap<$key_type, $value_type> {
+            fn encode(&self) -> Vec<pb::$message> {
+                let message = |(key, value): (&$key_type, &$value_type)| pb::$message {
+                    $key: key.encode(),
+                    $value: value.encode(),
+                };
+                self.iter().map(message).collect()
+            }
+
+            fn decode(messages: Vec<pb::$message>, _: At) -> Result<Self, WireError> {
+                const MESSAGE: &str = stringify!($message);
+                let entry = |message: pb::$message| {
+                    let key = Field::decode(message.$key, (MESSAGE, stringify!($key)))?;
+                    Ok((key, Field::decode(message.$value, (MESSAGE, stringify!($value)))?))
+                };
+                messages.into_iter().map(entry).collect()
+            }
+        }
     )+};
 }

@@ -26,7 +26,8 @@ oneofs! {
         empty: DiskFull SettingsOutdated UnsafeTiming RemedyOutdated;
         value:
             CreateGuidMismatch DurableFileIdInUse FileClosed IdentityChanged OpenChanged OpenNotFound
-            DeletePending DeletionNotAssigned NodeDrained NodeNotFound CostsQuorum;
+            DeletePending DeletionNotAssigned NodeDrained NodeNotFound CostsQuorum ShareAtOtherSite
+            ShareMoving PlacementRefused;
         one:
             ResponseEvicted { sequence } = ResponseEvicted,
             SharingViolation { with } = SharingViolationWith,

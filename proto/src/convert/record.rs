@@ -9,6 +9,7 @@ use statedb::{
 };
 
 use super::field::*;
+use crate::pb::smb::v1::SharePlacement;
 use crate::pb::storage::v1 as pb;
 use pb::delete_record::State as PbDeleteState;
 use pb::node_record::State as PbNodeState;
@@ -29,6 +30,11 @@ impl From<&Record> for PbRecord {
             Record::Directories(share, directories) => Self::Directories(pb::DirectoriesRecord {
                 share: share.encode(),
                 directories: directories.encode(),
+            }),
+            Record::RemoteNode(node) => Self::RemoteNode(node.encode()),
+            Record::Placement(share, placement) => Self::Placement(SharePlacement {
+                share: share.encode(),
+                placement: Some((&**placement).into()),
             }),
             Record::Open(open) => Self::Open(open.encode()),
             Record::Delete(file, pending) => {
@@ -76,6 +82,11 @@ impl TryFrom<PbRecord> for Record {
             PbRecord::Directories(record) => Self::Directories(
                 ShareName::new(&record.share),
                 Field::decode(record.directories, ("DirectoriesRecord", "directories"))?,
+            ),
+            PbRecord::RemoteNode(node) => Self::RemoteNode(NodeId(node)),
+            PbRecord::Placement(record) => Self::Placement(
+                ShareName::new(&record.share),
+                Box::new(Field::decode(record.placement, ("SharePlacement", "placement"))?),
             ),
             PbRecord::Open(open) => Self::Open(Box::new((*open).try_into()?)),
             PbRecord::Delete(record) => {
@@ -145,29 +156,6 @@ impl Field<pb::DeleteDue> for Option<Owner> {
     }
 }
 
-/// Implements `Field` for maps, which are encoded as lists of key-value messages.
-macro_rules! maps {
-    ($($key_type:ty => $value_type:ty = pb::$message:ident { $key:ident, $value:ident })+) => {$(
-        impl Field<Vec<pb::$message>> for BTreeMap<$key_type, $value_type> {
-            fn encode(&self) -> Vec<pb::$message> {
-                let message = |(key, value): (&$key_type, &$value_type)| pb::$message {
-                    $key: key.encode(),
-                    $value: value.encode(),
-                };
-                self.iter().map(message).collect()
-            }
-
-            fn decode(messages: Vec<pb::$message>, _: At) -> Result<Self, WireError> {
-                const MESSAGE: &str = stringify!($message);
-                let entry = |message: pb::$message| {
-                    let key = Field::decode(message.$key, (MESSAGE, stringify!($key)))?;
-                    Ok((key, Field::decode(message.$value, (MESSAGE, stringify!($value)))?))
-                };
-                messages.into_iter().map(entry).collect()
-            }
-        }
-    )+};
-}
 maps! {
     Incarnation => Instance = pb::SupersededInstance { incarnation, instance }
     Incarnation => Timestamp = pb::DeadIncarnation { incarnation, since_ms }

@@ -79,6 +79,7 @@ fn every_event_is_decoded_as_it_was_encoded() {
         EventKind::NodeUndrained { owner },
         EventKind::NodeDown { owner, disconnected: 1, closed: 2, left: 3 },
         EventKind::HookEnded(golden::hook_report()),
+        EventKind::ShareMove { share: statedb::ShareName::new("data"), job: golden::job() },
         EventKind::ConflictRefused { open, with, holder: Some(owner) },
         EventKind::Contradiction { open, with },
     ] {

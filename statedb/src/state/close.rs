@@ -134,7 +134,7 @@ impl State {
             lost_at.after(open.description.durable_open_timeout)
         });
         let dead = open.holder().filter(|_| self.declared_down_at(open).is_some());
-        let drained = open.connected_through().filter(|owner| self.is_drained(owner.node));
+        let drained = open.connected_through().filter(|owner| self.is_sent_away(open, *owner));
         let moved = match (dead, drained) {
             (Some(from), _) => Some(TransitionKind::Orphaned { from }),
             (None, Some(from)) => Some(TransitionKind::Disconnected { from }),

@@ -32,6 +32,8 @@ pub enum CloseReason {
     /// The open's node could not be fenced from the storage, so a delayed write from that node may still
     /// change the file.
     FenceFailed,
+    /// The open's share has moved to another site, which has other files.
+    OtherSite,
     /// The open is not protected, because the opens of its user have used up that user's budget.
     UserBudget,
     /// The open is not protected, because the cluster's budget for opens is used up.

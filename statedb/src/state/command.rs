@@ -8,8 +8,8 @@ use derive_more::Display;
 use crate::state::{
     AddressList, Arbiter, BeginCreate, ByteRangeLock, ChangeSettings, CloseReason, ClusterVersion,
     CreateGuid, DatabaseChange, Directory, DurableFileId, FileChanging, FileKey, FileSynced, HookReport,
-    ImageDigest, Incarnation, Instance, Millis, NameHash, NodeId, OpenDescription, Owner, PublicAddress,
-    Remedy, SettingsChange, ShareName, StorageChange, TargetChange,
+    ImageDigest, Incarnation, Instance, Millis, NameHash, NodeId, OpenDescription, Owner, PlacementChange,
+    PublicAddress, Remedy, SettingsChange, ShareName, StorageChange, TargetChange,
 };
 
 /// One entry of the log that changes the state.
@@ -108,6 +108,8 @@ pub enum Command {
     /// Replaces the list of public addresses. Has no effect unless the new list's `revision` is the one that
     /// follows the current revision.
     SetAddressList(AddressList),
+    /// Changes where a share may be served, or advances a job that does.
+    ChangePlacement(Box<PlacementChange>),
     /// Changes the membership or the contents of Samba's cluster databases.
     ChangeDatabases(DatabaseChange),
     /// Records a step in fencing a node from the storage, or another change in the node's access to the
@@ -420,6 +422,7 @@ impl fmt::Display for Command {
             },
             Self::ComputeDigest => f.write_str("compute-digest"),
             Self::ChangeDatabases(change) => write!(f, "{change}"),
+            Self::ChangePlacement(change) => change.fmt(f),
             Self::ChangeStorage { node, after, change } => write!(f, "storage {node} {change} after={after}"),
             Self::ChangeFenceTarget(change) => write!(f, "fence-target {change}"),
             Self::ClientsWait { owner, wait } => write!(f, "clients-wait {owner} wait={wait}"),

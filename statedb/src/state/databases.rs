@@ -382,7 +382,8 @@ impl State {
     /// is down, and that no delayed write from the node can still overwrite newer data.
     pub(super) fn remove_expelled(&mut self) {
         let mut members = self.databases.cluster.members.clone();
-        let may_write = |node| self.is_service_up(node) || self.late_writers().any(|dead| dead.node == node);
+        let may_write =
+            |node| self.is_service_up(node) || self.late_writers(node).any(|dead| dead.node == node);
         members.retain(|member| !member.is_expelled || may_write(member.node));
         if members != self.databases.cluster.members {
             let cluster = self.revise();

@@ -63,7 +63,7 @@ impl State {
         let description = &open.description;
         let pending = self.deletes.get(&description.file).map(|pending| (pending.state, pending.arbiter));
         let Some((DeleteState::Pending, arbiter)) = pending else { return };
-        if self.opens_of_file(description.file).next().is_none() {
+        if self.opens_of_same_file(description).next().is_none() {
             // While nobody serves the share, no client has the file open, so the open's server can delete it.
             let holder = open.holder().filter(|holder| self.is_up(*holder));
             let keeper = holder.filter(|_| self.serving_node(&description.share).is_none());
@@ -128,14 +128,24 @@ impl State {
     #[must_use]
     pub fn is_delete_pending(&self, file: FileKey) -> bool {
         self.deletes.get(&file).is_some_and(|pending| {
+            let is_connected_there = |open: &Open| {
+                open.connected_through().is_some_and(|it| self.has_current_copy(it.node, &pending.share))
+            };
             matches!(pending.state, DeleteState::Due(Some(_)))
-                || self.opens_of_file(file).any(|open| open.connected_through().is_some())
+                || self.opens_of_file(file).any(is_connected_there)
         })
     }
 
-    /// Edits the file state that is recorded with a pending deletion.
-    pub(super) fn edit_deleted_file(&mut self, file: FileKey, edit: impl FnOnce(&mut FileState)) {
-        if let Some(known) = self.deletes.get_mut(&file).and_then(|pending| pending.file_state.as_mut()) {
+    /// Edits the file state that is recorded with a pending deletion in the storage of `owner`.
+    pub(super) fn edit_deleted_file(
+        &mut self,
+        owner: Owner,
+        file: FileKey,
+        edit: impl FnOnce(&mut FileState),
+    ) {
+        if self.deletes.get(&file).is_some_and(|pending| self.has_current_copy(owner.node, &pending.share))
+            && let Some(known) = self.deletes.get_mut(&file).and_then(|pending| pending.file_state.as_mut())
+        {
             edit(known);
             self.changes.deletes.insert(file);
         }

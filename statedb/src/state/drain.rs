@@ -4,7 +4,7 @@
 //! further share. The clients reclaim their opens through other nodes, as they would after a lost connection.
 //! In the topology where all nodes are active, the drained SMB service then stops.
 
-use crate::state::{EventKind, NodeId, Outcome, Owner, Rejection, State, StorageState};
+use crate::state::{EventKind, Node, NodeId, Outcome, Owner, Rejection, Site, State, StorageState};
 
 /// Why a node is drained. The cause determines who may end the drain besides an operator.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,22 +26,28 @@ impl State {
     }
 
     /// Whether clients can reclaim their opens anywhere, that is, whether some node is able to serve and is
-    /// not drained. While there is no such node, the leader stops cluster time so that no open expires.
+    /// not drained. While there is no such node, the leader stops cluster time so that no open expires. A
+    /// remote node does not count while opens wait for the main site.
     #[must_use]
     pub fn has_service(&self) -> bool {
-        self.nodes.values().any(|node| node.can_serve() && node.drained_at.is_none())
+        let serving = || self.nodes().filter(|(_, node)| node.can_serve() && node.drained_at.is_none());
+        let has_opens_at_main_site = || {
+            let remote = self.placements.iter().filter(|(_, placement)| placement.site != Site::MAIN);
+            remote.map(|(share, _)| self.opens_in_share(share)).sum::<usize>() < self.opens_len()
+        };
+        serving().any(|(id, _)| !self.is_remote(id) || !has_opens_at_main_site())
     }
 
-    /// Drains the node `id`. If it is drained already, only the cause changes. Refused if all other nodes are
-    /// drained, because no node would be left for the clients.
+    /// Drains the node `id`. If it is drained already, only the cause changes. Refused if all other nodes of
+    /// its site are drained, because no node would be left for the clients.
     pub(super) fn drain_node(&mut self, id: NodeId, cause: DrainCause) -> Result<Outcome, Rejection> {
         let drained_at = self.applied().map(|log_id| log_id.index);
         if !self.is_drained(id) {
-            let others = || self.nodes.iter().filter(|(other, _)| **other != id);
+            let others = || self.others_at_site_of(id);
             if others().all(|(_, node)| node.drained_at.is_some())
                 && let Some((other, _)) = others().next()
             {
-                return Err(Rejection::NodeDrained(*other));
+                return Err(Rejection::NodeDrained(other));
             }
             let owner = self.set_drained(id, drained_at)?;
             self.emit(Some(owner).filter(|owner| self.is_up(*owner)), EventKind::NodeDrained { owner });
@@ -61,9 +67,14 @@ impl State {
         Ok(Outcome::Updated)
     }
 
-    /// Whether some node other than `id` is able to serve clients and is not drained.
+    /// The other nodes that see the storage of node `id`, and so could serve its clients.
+    pub fn others_at_site_of(&self, id: NodeId) -> impl Iterator<Item = (NodeId, &Node)> {
+        self.nodes().filter(move |(other, _)| *other != id && self.are_at_one_site(*other, id))
+    }
+
+    /// Whether some node other than `id` is able to serve its clients and is not drained.
     pub(super) fn has_other_server(&self, id: NodeId) -> bool {
-        self.nodes().any(|(other, node)| other != id && node.can_serve() && node.drained_at.is_none())
+        self.others_at_site_of(id).any(|(_, node)| node.can_serve() && node.drained_at.is_none())
     }
 
     /// Drains a node because it is unhealthy. The caller has checked that the node is not drained yet.

@@ -7,7 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::state::{
-    CloseReason, DurableFileId, FileKey, HookReport, OpenDescription, Owner, Rejection, ShareName, Sid,
+    CloseReason, DurableFileId, FileKey, HookReport, Job, OpenDescription, Owner, Rejection, ShareName, Sid,
     State, Step, Timestamp,
 };
 
@@ -67,6 +67,7 @@ impl EventKind {
             | Self::Remediation { .. }
             | Self::NodeDrained { .. }
             | Self::NodeUndrained { .. }
+            | Self::ShareMove { .. }
             | Self::HookEnded(_) => None,
         }
     }
@@ -161,6 +162,13 @@ pub enum EventKind {
     },
     /// A hook has ended.
     HookEnded(HookReport),
+    /// The move of a share has begun a step, or has ended.
+    ShareMove {
+        /// The share.
+        share: ShareName,
+        /// The move, as it is now.
+        job: Job,
+    },
     /// The cluster has refused a new open that conflicts with an open on another SMB server. Since only one
     /// node serves each share, this means that the file is also reachable by a second path, such as another
     /// share.
@@ -228,6 +236,7 @@ impl fmt::Display for EventKind {
             Self::NodeUnhealthy { owner } => write!(f, "node-unhealthy {owner}"),
             Self::NodeDrained { owner } => write!(f, "node-drained {owner}"),
             Self::NodeUndrained { owner } => write!(f, "node-undrained {owner}"),
+            Self::ShareMove { share, job } => write!(f, "share-move share={share} {job}"),
             Self::HookEnded(report) => write!(f, "hook-ended {report}"),
             Self::ConflictRefused { open, with, holder: Some(holder) } => {
                 write!(f, "conflict-refused open={open} with={with} of {holder}")

@@ -3,7 +3,9 @@
 //!
 //! Tests check this after every command. A running node does not, because each check reads the whole state.
 
-use crate::state::{Arbiter, DeleteState, DurableFileId, NodeState, Open, OpenDescription, Owner, State};
+use crate::state::{
+    Arbiter, DeleteState, DurableFileId, JobStep, NodeState, Open, OpenDescription, Owner, State,
+};
 
 impl State {
     /// Checks the invariants of this state.
@@ -56,6 +58,7 @@ pub fn violations(state: &State) -> Vec<String> {
     deadlines_are_within_reach(state, &mut found);
     shares_are_served_by_a_live_incarnation(state, &mut found);
     shares_with_common_files_have_one_serving_node(state, &mut found);
+    only_current_copies_are_in_use(state, &mut found);
     addresses_belong_to_a_live_incarnation(state, &mut found);
     cached_responses_are_within_the_window(state, &mut found);
     superseded_incarnations_are_older(state, &mut found);
@@ -249,6 +252,22 @@ fn windows_only_move_forward(before: &State, after: &State) {
     }
 }
 
+/// Checks that no node serves a delayed copy or holds an open in it, and that nobody serves a share during its
+/// last synchronisation.
+fn only_current_copies_are_in_use(state: &State, found: &mut Vec<String>) {
+    let holders = state.opens().filter_map(|open| Some((&open.description.share, open.holder()?)));
+    for (share, owner) in state.shares().chain(holders) {
+        if !state.has_current_copy(owner.node, share) {
+            found.push(format!("{owner} uses its delayed copy of share {share}"));
+        }
+    }
+    for (share, owner) in state.shares() {
+        if state.running_job(share).is_some_and(|job| job.step == JobStep::Sync) {
+            found.push(format!("{owner} serves share {share} during its last synchronisation"));
+        }
+    }
+}
+
 fn shares_are_released_before_they_move(before: &State, after: &State) {
     for (share, later) in after.shares() {
         if let Some(earlier) = before.serving_node(share) {
@@ -266,7 +285,12 @@ fn nothing_moves_before_the_fence(before: &State, after: &State) {
             assert_eq!(open.holder(), Some(dead), "open {} has moved before the storage fence", id(open));
         }
         for (share, _) in before.shares().filter(|(_, serving)| *serving == dead) {
-            assert!(after.serves(dead, share), "{dead} has lost share {share} before its storage fence");
+            // After a disaster, the late writes go to a copy that nobody uses.
+            let is_given_up = !after.has_current_copy(dead.node, share);
+            assert!(
+                is_given_up || after.serves(dead, share),
+                "{dead} has lost share {share} before its storage fence"
+            );
         }
     }
 }

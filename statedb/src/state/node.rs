@@ -186,6 +186,10 @@ impl State {
         instance: Instance,
         arbiter: Arbiter,
     ) -> Result<Outcome, Rejection> {
+        if self.is_remote(id) && arbiter == Arbiter::SmbCluster {
+            let why = "a remote node cannot be one of several active nodes: it has storage of its own";
+            return Err(Rejection::PlacementRefused(why.into()));
+        }
         let registered_at = self.registration_index();
         let registered = match self.nodes.get(&id) {
             None if self.nodes.len() >= NODES_MAX => {

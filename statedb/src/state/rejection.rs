@@ -1,5 +1,7 @@
 //! Why requests are refused, and with which status.
 
+use std::sync::Arc;
+
 use crate::state::{DurableFileId, FileKey, Incarnation, Millis, NodeId, Owner, ShareName};
 
 /// NTSTATUS values (MS-ERREF 2.3.1).
@@ -135,6 +137,15 @@ with_ntstatus! {
             /// The SMB service that is using the share.
             owner: Owner,
         } => FILE_NOT_AVAILABLE,
+        /// The proposer's storage has only a delayed copy of the share.
+        #[error("another site has the current copy of share {0}")]
+        ShareAtOtherSite(ShareName) => FILE_NOT_AVAILABLE,
+        /// No node serves a share while it moves.
+        #[error("share {0} is moving")]
+        ShareMoving(ShareName) => FILE_NOT_AVAILABLE,
+        /// A job cannot begin, or a node cannot become remote. The text says why.
+        #[error("{0}")]
+        PlacementRefused(Arc<str>) => INTERNAL_ERROR,
         /// The opens of all users together would exceed the cluster's budget.
         #[error("the opens of the cluster would exceed their budget of {limit} bytes")]
         ClusterOverBudget {

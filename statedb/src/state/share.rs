@@ -32,6 +32,10 @@ impl State {
         share: &ShareName,
         directories: &BTreeSet<Directory>,
     ) -> Result<Outcome, Rejection> {
+        self.check_current_copy(owner.node, share)?;
+        if self.is_moving(share) {
+            return Err(Rejection::ShareMoving(share.clone()));
+        }
         let known = self.directories.get(share).cloned().unwrap_or_default();
         let directories = merged(&known, directories);
         if self.serves(owner, share) && directories == known {
@@ -39,6 +43,7 @@ impl State {
         }
         self.check_not_drained(owner.node)?;
         let mut together = self.shares_at(&directories);
+        together.retain(|other| self.has_current_copy(owner.node, other));
         together.insert(share.clone());
         for share in &together {
             if let Some(other) = self.used_elsewhere(owner, share) {
@@ -139,23 +144,26 @@ impl State {
     pub fn serves_files_of(&self, owner: Owner, share: &ShareName) -> bool {
         let serves_another =
             |directories| self.shares_at(directories).iter().any(|other| self.serves(owner, other));
-        self.serves(owner, share) || self.directories_of(share).is_some_and(serves_another)
+        self.serves(owner, share)
+            || (self.has_current_copy(owner.node, share)
+                && self.directories_of(share).is_some_and(serves_another))
     }
 
     /// Returns another incarnation that prevents `owner` from serving `share`, if there is one. There are
-    /// three cases. The other incarnation may be serving the share. It may have connected opens in the share,
+    /// three cases. The other incarnation may be [assigned](Self::assigned_node) the share. It may have connected opens in the share,
     /// whose oplocks `owner` would not know about. Or it may be down, and still hold opens in the share that
     /// have not become orphans yet.
     #[must_use]
     pub fn used_elsewhere(&self, owner: Owner, share: &ShareName) -> Option<Owner> {
-        let serving = self.serving_node(share);
+        let serving = self.assigned_node(share);
         let others = self.opens.holders_in_share(share).filter(|(other, _)| *other != owner);
         let mut in_use = others.filter(|(other, held)| held.connected > 0 || !self.is_up(*other));
         serving.filter(|other| *other != owner).or_else(|| in_use.next().map(|(other, _)| other))
     }
 
-    /// Returns an error if an incarnation other than `owner` serves the share.
+    /// Returns an error if an incarnation other than `owner` serves the share, or if `owner` must not.
     pub(super) fn check_serving_node(&self, owner: Owner, share: &ShareName) -> Result<(), Rejection> {
+        self.check_current_copy(owner.node, share)?;
         match self.serving_node(share) {
             Some(serving) if serving != owner => {
                 Err(Rejection::ShareServedElsewhere { share: share.clone(), owner: serving })
@@ -164,7 +172,7 @@ impl State {
         }
     }
 
-    fn remove_share(&mut self, share: &ShareName) {
+    pub(super) fn remove_share(&mut self, share: &ShareName) {
         self.shares.remove(share);
         self.changes.shares.insert(share.clone());
         self.forget_unused_share(share);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crate::state::{
     AddressList, CopiedOpens, Creation, DatabaseCluster, Databases, DeletePending, Directory, FileKey,
-    Limits, LogId, NameHash, Node, NodeId, Open, Owner, PublicAddress, RowKey, Settings, ShareName, State,
-    Timestamp, Transaction,
+    Limits, LogId, NameHash, Node, NodeId, Open, Owner, Placement, PublicAddress, RowKey, Settings,
+    ShareName, State, Timestamp, Transaction,
 };
 
 /// A row in one of the state's tables. A snapshot transfers the state as a stream of these records, and a
@@ -28,6 +28,10 @@ pub enum Record {
     Share(ShareName, Owner),
     /// A share and its directories.
     Directories(ShareName, BTreeSet<Directory>),
+    /// A remote node.
+    RemoteNode(NodeId),
+    /// Where a share may be served.
+    Placement(ShareName, Box<Placement>),
     /// An open.
     Open(Box<Open>),
     /// A file that is to be deleted.
@@ -70,7 +74,7 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// All records in a deterministic order: the meta record, the settings, nodes, shares, their directories,
-    /// deletions, public addresses, databases, creations, the list of addresses, opens. Each table is sorted
+    /// deletions, public addresses, databases, creations, the list of addresses, remote nodes, placements, opens. Each table is sorted
     /// by key, which takes a moment for a million opens.
     pub fn into_records(self) -> impl Iterator<Item = Record> {
         let mut opens: Vec<_> = self.opens.iter().cloned().map(Box::new).collect();
@@ -108,6 +112,8 @@ impl State {
         let addresses = self.public_addresses();
         let addresses = addresses.map(|(address, owner)| Record::Address(address.clone(), owner));
         let list = self.address_list.clone().map(Record::AddressList);
+        let placements = self.placements.clone().into_iter();
+        let placements = placements.map(|(share, placement)| Record::Placement(share, Box::new(placement)));
         let shares = shares.chain(directories);
         let others = settings.into_iter().chain(nodes).chain(shares);
         Snapshot {
@@ -118,6 +124,8 @@ impl State {
                 .chain(self.databases.records())
                 .chain(self.creations().map(|(name, creation)| Record::Creation(name, creation)))
                 .chain(list)
+                .chain(self.remote_nodes.iter().copied().map(Record::RemoteNode))
+                .chain(placements)
                 .collect(),
             opens: self.copy_opens(),
         }
@@ -150,6 +158,8 @@ impl State {
                 Record::Directories(name, directories) => {
                     state.directories.insert(name, directories).is_none()
                 }
+                Record::RemoteNode(node) => state.remote_nodes.insert(node),
+                Record::Placement(share, placement) => state.placements.insert(share, *placement).is_none(),
                 Record::Open(open) => state.opens.insert(*open).is_none(),
                 Record::Delete(file, pending) => {
                     state.bytes_of_deletes.change(&pending.durable_owner, 0, pending.held_bytes());

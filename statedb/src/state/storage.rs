@@ -47,10 +47,11 @@ impl State {
         })
     }
 
-    /// Returns the dead incarnations that [await a fence](Self::awaiting_fence), but only those on storage
-    /// where a delayed write could overwrite newer data.
-    pub fn late_writers(&self) -> impl Iterator<Item = Owner> {
-        self.awaiting_fence().filter(|dead| !self.fence_terms(dead.node).orders_writes)
+    /// Returns the dead incarnations that [await a fence](Self::awaiting_fence), but only those whose
+    /// delayed write could overwrite newer data in the storage of `node`.
+    pub fn late_writers(&self, node: NodeId) -> impl Iterator<Item = Owner> {
+        let dead = self.awaiting_fence().filter(move |dead| self.are_at_one_site(dead.node, node));
+        dead.filter(|dead| !self.fence_terms(dead.node).orders_writes)
     }
 
     /// Returns the opens whose files are blocked by a pending fence, up to `max` for each dead incarnation.

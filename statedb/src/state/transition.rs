@@ -26,7 +26,7 @@ pub enum TransitionKind {
         /// The SMB service that was declared down.
         from: Owner,
     },
-    /// The open's client was disconnected, because its node is being drained.
+    /// The open's client was disconnected, because its node is being drained, or its share is moving.
     Disconnected {
         /// The SMB service of the drained node.
         from: Owner,
@@ -61,7 +61,7 @@ pub enum Loss {
     Client,
     /// The open's SMB service was declared down, and the open is not an orphan yet.
     SmbService(Owner),
-    /// The open's node is drained, and the open would not outlive its connection.
+    /// The open's node is drained or its share is moving, and the open would not outlive its connection.
     Drain(Owner),
 }
 
@@ -78,12 +78,17 @@ impl State {
         std::mem::take(&mut self.transitions)
     }
 
+    /// Whether `owner` disconnects the open's client on purpose.
+    pub(super) fn is_sent_away(&self, open: &Open, owner: Owner) -> bool {
+        self.is_drained(owner.node) || self.is_moving(&open.description.share)
+    }
+
     pub(super) fn loss_of(&self, open: &Open) -> Loss {
         let is_kept =
             open.description.outlives_its_connection() && !open.description.locks_without_write_caching();
         match (open.state, open.holder()) {
             (_, Some(holder)) if self.declared_down_at(open).is_some() => Loss::SmbService(holder),
-            (OpenState::Connected { owner }, _) if self.is_drained(owner.node) && !is_kept => {
+            (OpenState::Connected { owner }, _) if self.is_sent_away(open, owner) && !is_kept => {
                 Loss::Drain(owner)
             }
             (OpenState::Connected { .. }, _) => Loss::Nothing,

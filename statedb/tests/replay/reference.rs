@@ -72,6 +72,7 @@ impl Reference {
             }
             Command::Observe(_)
             | Command::ChangeDatabases(_)
+            | Command::ChangePlacement(_)
             | Command::ComputeDigest
             | Command::Barrier
             | Command::Canary

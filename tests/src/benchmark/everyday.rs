@@ -104,7 +104,7 @@ impl EverydayBenchmark {
         let mut cluster = ClusterOptions { fence_agent, disks, smbd, wires, wire_delay: delay, ..cluster };
         // Raise the budgets so that `hold` can make 200,000 opens for one user.
         cluster.limits.extend(["state_bytes_max", "user_bytes_max"].map(|limit| (limit, 768 << 20)));
-        let mut network = RelayNetwork::with_delay(delay);
+        let mut network = RelayNetwork::with_delay(delay, None);
         let mut servers = Vec::new();
         for server in [control, Server::start(cluster).await?] {
             let address = reach(&mut network, server.cluster.smb_address(server.node), delay)?;
@@ -327,7 +327,7 @@ fn reach(network: &mut RelayNetwork, target: SocketAddr, delay: Duration) -> io:
 /// KiB long, which is about the size of a replicated open.
 async fn measure_round_trip(delay: Duration) -> io::Result<Duration> {
     let listener = TcpListener::bind(net::free_endpoint()).await?;
-    let mut network = RelayNetwork::with_delay(delay);
+    let mut network = RelayNetwork::with_delay(delay, None);
     let mut near = TcpStream::connect(reach(&mut network, listener.local_addr()?, delay)?).await?;
     let (mut from, mut to) = listener.accept().await?.0.into_split();
     tokio::spawn(async move { tokio::io::copy(&mut from, &mut to).await });

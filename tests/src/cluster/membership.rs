@@ -51,7 +51,11 @@ impl Cluster {
     pub async fn run(&self, node: usize, verb: &[&str]) -> Result<String> {
         let mut command = tokio::process::Command::from(self.holdfast(node, verb));
         let output = command.stdin(Stdio::null()).output().await.map_err(prepare(&self.program))?;
-        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        ensure!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&[output.stdout, output.stderr].concat())
+        );
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 }

@@ -53,7 +53,9 @@ impl Cluster {
         let role = if self.file_servers().contains(&node) { "file-server" } else { "voter" };
         let created = self.run(through, &["token", "create", role, "--output", "json"]).await?;
         let created: serde_json::Value = serde_json::from_str(&created)?;
-        self.set_up(node, &["join", created["token"].as_str().context("no token was printed")?]).await?;
+        let mut join = vec!["join", created["token"].as_str().context("no token was printed")?];
+        join.extend((self.remote == Some(node)).then_some("--remote"));
+        self.set_up(node, &join).await?;
         let id = node::config::Config::load(self.config_file(node))?.node.id;
         ensure!(id == node_id(node), "{} has joined with the id {id}", node_name(node));
         Ok(())

@@ -4,6 +4,7 @@ use proto::pb::events::v1 as events;
 use proto::pb::ops::v1::{
     Failover, FailoverCause, FailoverOpen, FailoverStep as Step, FailoverStepKind as StepKind,
 };
+use proto::pb::smb::v1::{Job, JobStep};
 use statedb::{CloseReason, Loss, NodeId, Owner, State, Transition, TransitionKind};
 
 /// How many opens are retained per failover.
@@ -72,6 +73,11 @@ pub(super) fn is_drain(cause: FailoverCause) -> bool {
     matches!(cause, FailoverCause::Drained | FailoverCause::Unhealthy)
 }
 
+/// Whether a move keeps the clients out of its share.
+pub(super) fn is_disconnecting(job: &Job) -> bool {
+    !matches!(job.step(), JobStep::Prepare | JobStep::Ended)
+}
+
 /// Whether all opens of `failover` have been reclaimed or closed. `failover.waiting == 0` is not enough,
 /// because opens are added to a failover in batches and more may follow. So this also checks that the old SMB
 /// service has no opens left. That check is skipped if a drain caused the failover and the node is no longer
@@ -80,7 +86,11 @@ pub(super) fn is_complete(failover: &Failover, state: &State) -> bool {
     let died = Owner::from(failover.died.unwrap_or_default());
     let is_undrained =
         is_drain(failover.cause()) && state.node(died.node).is_none_or(|node| node.drained_at.is_none());
-    failover.waiting == 0 && (is_undrained || state.open_counts(died).is_empty())
+    let has_all = match &failover.job {
+        Some(job) => job.step() == JobStep::Ended,
+        None => is_undrained || state.open_counts(died).is_empty(),
+    };
+    failover.waiting == 0 && has_all
 }
 
 /// The failover without its opens, and with its steps in time order.
@@ -97,8 +107,18 @@ pub(super) fn summary(failover: &Failover) -> Failover {
         | StepKind::FenceFailed => StepKind::DeclaredDown,
         other => other,
     };
-    steps.sort_by_key(|step| (step.unix_ms, rank(step.kind()), step.kind));
-    Failover { steps, opens: Vec::new(), ..*failover }
+    // The steps of a move are noted in their order.
+    match failover.job {
+        Some(_) => steps.sort_by_key(|step| step.unix_ms),
+        None => steps.sort_by_key(|step| (step.unix_ms, rank(step.kind()), step.kind)),
+    }
+    Failover {
+        steps,
+        opens: Vec::new(),
+        share: failover.share.clone(),
+        job: failover.job.clone(),
+        ..*failover
+    }
 }
 
 /// Adds a step to the failover's timeline, replacing any earlier step of the same kind and node. `opens` is

@@ -142,8 +142,14 @@ fn a_failover_is_complete_only_after_its_last_batch() {
         let subject = Subject::from(&fixtures::description(1));
         let transition = |&kind| Transition { open: fixtures::ID, kind, subject: subject.clone() };
         let transitions: &Vec<_> = &kinds.iter().map(transition).collect();
-        let input =
-            Input { index: 8, unix_ms: 0, command: &Command::ExpireOpens, lost_clients: None, transitions };
+        let input = Input {
+            index: 8,
+            unix_ms: 0,
+            command: &Command::ExpireOpens,
+            lost_clients: None,
+            transitions,
+            events: &[],
+        };
         history
             .apply(&input, state)
             .iter()
@@ -186,7 +192,10 @@ fn an_open_that_is_dirty_at_its_disconnect_counts_as_refused_only_during_a_drain
     let subject = Subject::from(&fixtures::description(1));
     let transitions = &[Transition { open: fixtures::ID, kind, subject }];
     let mut refused = |state: &State| {
-        history.apply(&Input { index: 8, unix_ms: 0, command, lost_clients: None, transitions }, state);
+        history.apply(
+            &Input { index: 8, unix_ms: 0, command, lost_clients: None, transitions, events: &[] },
+            state,
+        );
         history.failover(7).expect("it is kept").refused
     };
     assert_eq!(refused(&server.state), 0);

@@ -41,7 +41,7 @@ impl Role {
 }
 
 /// The roles that may call each method. A method without an entry is refused for every role.
-pub const METHODS: [(&str, &[Role]); 41] = {
+pub const METHODS: [(&str, &[Role]); 44] = {
     use Role::{Node, Operator, SmbServer, Viewer};
     [
         // Nodes may call `Status` too, because a starting node calls it on its own address.
@@ -57,6 +57,9 @@ pub const METHODS: [(&str, &[Role]); 41] = {
         ("/holdfast.ops.v1.Ops/TransferLeadership", &[Operator]),
         ("/holdfast.ops.v1.Ops/ChangeSettings", &[Operator]),
         ("/holdfast.ops.v1.Ops/DrainNode", &[Operator]),
+        ("/holdfast.ops.v1.Ops/MoveShare", &[Operator]),
+        ("/holdfast.ops.v1.Ops/CancelJob", &[Operator]),
+        ("/holdfast.ops.v1.Ops/Placement", &[Operator, Viewer]),
         ("/holdfast.ops.v1.Ops/RebalanceAddresses", &[Operator]),
         ("/holdfast.ops.v1.Ops/MoveAddress", &[Operator]),
         ("/holdfast.ops.v1.Ops/ChangeAddresses", &[Operator]),

@@ -120,6 +120,8 @@ fn stored_record(record: Record) -> Option<StoredRecord> {
         Record::Transaction(newest) => (12, newest.database.as_bytes().into()),
         Record::Row((database, id), _) => (13, [database.as_bytes(), id].concat()),
         Record::Creation(name, _) => (14, name.0.to_be_bytes().into()),
+        Record::RemoteNode(id) => (15, id.0.to_be_bytes().into()),
+        Record::Placement(name, _) => (16, name.as_str().into()),
         Record::AddressList(_) => (65, Vec::new()),
     };
     Some(StoredRecord { table: Table::new(table), key, value: pb::Record::from(&record).encode_to_vec() })

@@ -57,7 +57,8 @@ impl HandOver {
     }
 
     /// Chooses the best successor for this leader among the nodes that `is_wanted` accepts. The successor
-    /// must be a reachable voter, must have nearly the whole log, and must not be drained or stalled.
+    /// must be a reachable voter, must have nearly the whole log, and must not be drained or stalled. A remote
+    /// node is the last choice.
     pub(crate) fn successor(&self, is_wanted: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let newest = self.applied.read(State::applied)?.index;
         let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable && !peer.is_stalled);
@@ -65,10 +66,13 @@ impl HandOver {
         let heard = heard.map(|peer| peer.node).filter(|node| voters.contains(&node.0) && is_wanted(*node));
         let heard: Vec<_> =
             self.applied.read(|state| heard.filter(|node| !state.is_drained(*node)).collect());
-        best_successor(
-            heard.into_iter().map(|node| (node, self.peers.acknowledged_by(node.0, &self.applied))),
-            newest,
-        )
+        let best = |nodes: Vec<NodeId>| {
+            let acknowledged = |node: NodeId| (node, self.peers.acknowledged_by(node.0, &self.applied));
+            best_successor(nodes.into_iter().map(acknowledged), newest)
+        };
+        let (remote, near) =
+            self.applied.read(|state| heard.iter().partition(|node| state.is_remote(**node)));
+        best(near).or_else(|| best(remote))
     }
 
     /// Makes this leader step down in favour of `to`, or of any other node if `to` is `None`.

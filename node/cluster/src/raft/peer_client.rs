@@ -130,6 +130,12 @@ impl PeerClient {
         self.report(peer, request, REPORT_ON_OPENS_TIMEOUT).await?.non_durable_opens
     }
 
+    /// Asks a peer what a move of `share` has to know. Returns `None` on a timeout.
+    pub async fn report_on_share(&self, peer: NodeId, share: &statedb::ShareName) -> Option<NodeReport> {
+        let request = pb::ReportRequest { share: share.to_string(), ..Default::default() };
+        self.report(peer, request, REPORT_ON_OPENS_TIMEOUT).await
+    }
+
     async fn report(
         &self,
         peer: NodeId,

@@ -492,6 +492,7 @@ impl StateMachine {
             unix_ms: proposed.unix_ms,
             command: &proposed.command,
             lost_clients: events.iter().find_map(lost_clients),
+            events: &events,
             transitions: &transitions,
         };
         let failovers = machine.history.apply(&input, &machine.state);

@@ -92,7 +92,8 @@ impl Parts {
         let liveness = self.raft.liveness();
         let members = self.raft.members();
         let peers = liveness.peers();
-        let failovers = Vec::from_iter(self.raft.applied.history().failovers());
+        let (moves, failovers): (Vec<_>, Vec<_>) =
+            self.raft.applied.history().failovers().partition(|failover| failover.job.is_some());
         let census = Arc::clone(&self.reports.counted.lock().census);
         let unix_ms = os::unix_ms();
         let mut evidence = self.raft.read(|state| {
@@ -107,7 +108,13 @@ impl Parts {
             let mut waits = Vec::from_iter(nodes.iter().filter_map(|node| {
                 let (awaited, holds_all, failover) = awaited_by(state, node, &failovers)?;
                 let lasted_ms = failover.map_or(0, lasted_ms);
-                Some(pb::Wait { node_id: Some(node.node_id), awaited: awaited.into(), lasted_ms, holds_all })
+                Some(pb::Wait {
+                    node_id: Some(node.node_id),
+                    awaited: awaited.into(),
+                    lasted_ms,
+                    holds_all,
+                    job: 0,
+                })
             }));
             let is_recent = |step: &pb::FailoverStep| step.unix_ms + ADDRESS_AWAITED_FOR_MS > unix_ms;
             let cause =
@@ -116,10 +123,16 @@ impl Parts {
                 let awaited = Awaited::Address.into();
                 waits.push(pb::Wait { awaited, lasted_ms: lasted_ms(cause), ..pb::Wait::default() });
             }
+            waits.extend(waits_for_moves(state, &moves, unix_ms));
+            let placements = state.placements().iter();
+            let shares = state.shares().map(|(share, _)| share).chain(state.placements().keys());
+            let serving =
+                shares.filter_map(|share| Some((share.to_string(), state.assigned_node(share)?.into())));
             Evidence {
+                placements: placements.map(|(share, it)| (share.to_string(), it.clone())).collect(),
                 nodes,
                 are_all_active: are_all_active(state),
-                serving: state.shares().map(|(share, owner)| (share.to_string(), owner.into())).collect(),
+                serving: serving.collect(),
                 addresses,
                 waits,
                 ..Evidence::default()
@@ -176,6 +189,7 @@ impl Parts {
             node_id: id.0,
             name: member.name.clone(),
             shares_databases: state.databases().cluster().member(id).is_some(),
+            is_remote: state.is_remote(id),
             is_joining: member.standing == Standing::Joining,
             address: member.address.clone(),
             incarnation: node.map_or(0, |node| node.incarnation.0),
@@ -237,7 +251,7 @@ fn awaited_by<'a>(
     let own = failovers.iter().find(|failover| failover.died.is_some_and(|died| died.node_id == id.0));
     // In a Samba cluster, any open may need a record that the dead node may still change.
     let holds_all =
-        known.arbiter == statedb::Arbiter::SmbCluster && state.late_writers().any(|it| it.node == id);
+        known.arbiter == statedb::Arbiter::SmbCluster && state.late_writers(id).any(|it| it.node == id);
     let has_clients = node.opens > 0 || node.serves_shares || !node.public_addresses.is_empty();
     Some(match known.storage.as_ref().map(|client| client.state) {
         Some(StorageState::Due) => (Awaited::Release, holds_all, own),
@@ -249,6 +263,19 @@ fn awaited_by<'a>(
         }
         _ => return None,
     })
+}
+
+/// One wait for each share whose move keeps its clients out. `moves` are the moves in the history.
+fn waits_for_moves(state: &State, moves: &[pb::Failover], unix_ms: u64) -> Vec<pb::Wait> {
+    let jobs =
+        state.placements().values().filter_map(|it| it.running()).filter(|job| job.keeps_clients_out());
+    let wait = |job: &statedb::Job| {
+        let mut steps = moves.iter().filter(|it| it.id == job.id).flat_map(|it| &it.steps);
+        let began = steps.find(|step| step.kind() == pb::FailoverStepKind::Disconnect);
+        let lasted_ms = began.map_or(0, |step| unix_ms.saturating_sub(step.unix_ms));
+        pb::Wait { awaited: Awaited::Move.into(), lasted_ms, job: job.id, ..pb::Wait::default() }
+    };
+    jobs.map(wait).collect()
 }
 
 /// When the clients of a failover lost their service, in ms since 1970.

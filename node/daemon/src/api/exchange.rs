@@ -214,10 +214,13 @@ impl Parts {
     fn peer_addresses(&self) -> Vec<SmbPeer> {
         let answers = self.smbd.rehearsals.own.borrow().smb_address.is_some();
         let listed = self.addresses.get();
+        let here = self.raft.id();
+        // The sites need no connection between their SMB ports.
+        let is_near = |node| node != here && self.raft.read(|state| state.are_at_one_site(node, here));
         let mut peers = Vec::new();
         for (node, received) in self.reports.current().of_nodes {
             let fixed = received.report.smb_address.parse::<SocketAddr>().ok();
-            let Some(fixed) = fixed.filter(|_| answers && node != self.raft.id()) else { continue };
+            let Some(fixed) = fixed.filter(|_| answers && is_near(node)) else { continue };
             peers.push(SmbPeer { node_id: node.0, address: fixed, is_public: false });
             let settled = &received.report.settled_addresses;
             for entry in listed.iter().filter(|entry| settled.contains(&entry.address.to_string())) {
@@ -246,8 +249,8 @@ impl Parts {
         let Some(own) = verdict.nodes.iter().find(|node| node.node_id == here) else { return };
         self.own_addresses.set_last_resort(self.config.samba.is_some() && verdict.is_last_resort(own));
         if let Some(service) = self.smb_service.get() {
-            let servers =
-                verdict.nodes.iter().filter(|node| node.report.as_ref().is_some_and(|it| it.has_samba));
+            let near = verdict.nodes.iter().filter(|node| verdict::are_at_one_site(node, own));
+            let servers = near.filter(|node| node.report.as_ref().is_some_and(|it| it.has_samba));
             let ahead_ms = servers.map(|node| node.clock_ahead_ms).fold(0, i64::min);
             let checks = own.report.iter().flat_map(|report| &report.checks);
             let has_fault = checks
@@ -300,7 +303,7 @@ impl Parts {
     /// node still had its clients.
     fn note_never_durable(&self, verdict: &Verdict, as_of: u64, last_counts: &mut BTreeMap<u64, (u64, u64)>) {
         let newest = Vec::from_iter(self.raft.applied.history().failovers().take(verdict.nodes.len()));
-        for failover in newest.iter().filter(|_| self.smbd.replica.is_leader()) {
+        for failover in newest.iter().filter(|it| it.job.is_none() && self.smbd.replica.is_leader()) {
             let id = failover.died.unwrap_or_default().node_id;
             if last_counts.get(&id).is_some_and(|(as_of, _)| *as_of < failover.id)
                 && let Some((_, opens @ 1..)) = last_counts.remove(&id)

@@ -39,7 +39,7 @@ const RULES: Kind = Kind {
 /// Publishes this node's rules as facts. Never returns.
 pub(crate) async fn watch(parts: Arc<Parts>) {
     loop {
-        let addresses = parts.addresses.get();
+        let addresses = parts.addresses.at_this_site();
         let mut listing = String::new();
         for words in LISTINGS.iter().filter(|_| !addresses.is_empty()) {
             // A machine without the program has no such rules.

@@ -44,6 +44,7 @@ pub(crate) struct Parts {
     pub(crate) addresses: Arc<ClusterAddresses>,
     pub(crate) own_addresses: Arc<OwnAddresses>,
     pub(crate) dfs_warning: HealthWarning,
+    pub(crate) placements_warning: HealthWarning,
     pub(crate) untried_addresses: HealthWarning,
     pub(crate) disk_space: Arc<Mutex<DiskSpace>>,
     pub(crate) reports: Reports,

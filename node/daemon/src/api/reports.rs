@@ -100,11 +100,18 @@ impl Reports {
         });
         let of_nodes: BTreeMap<_, _> = received.collect();
         if is_changed {
-            let all: Vec<_> =
-                of_nodes.iter().map(|(node, received)| (node.0, Arc::clone(&received.facts))).collect();
+            let facts_of = |is_remote| {
+                let nodes = of_nodes.iter().filter(|(_, received)| received.report.is_remote == is_remote);
+                Vec::from_iter(nodes.map(|(node, received)| (node.0, Arc::clone(&received.facts))))
+            };
+            let (all, remote) = (facts_of(false), facts_of(true));
             // Compare on a blocking thread, because there may be thousands of shares.
             let compare = move || {
-                let differences = facts::compare(all.iter().map(|(node, facts)| (*node, &facts[..])));
+                let main = || all.iter().map(|(node, facts)| (*node, &facts[..]));
+                let mut differences = facts::compare(main());
+                for (node, facts) in &remote {
+                    differences.extend(facts::compare_remote(main(), (*node, facts)));
+                }
                 (differences.into(), facts::offered(all.iter().map(|(_, facts)| &facts[..])).into())
             };
             (differences, offered) = os::run_blocking(compare).await;

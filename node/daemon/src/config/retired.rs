@@ -9,7 +9,7 @@ use toml::Table;
 use crate::node_file::{NodeFile, Role};
 
 /// The section and the name of each retired key.
-const KEYS: [(&str, &str); 9] = [
+const KEYS: [(&str, &str); 10] = [
     ("cluster", "id"),
     ("cluster", "nodes"),
     ("cluster", "observe"),
@@ -19,6 +19,7 @@ const KEYS: [(&str, &str); 9] = [
     ("cluster.limits", "persistent_lease_break_timeout_ms"),
     ("cluster.limits", "resiliency_timeout_max_ms"),
     ("node", "id"),
+    ("samba.dfs", "failover"),
 ];
 
 /// The contents of a node's two configuration files.
@@ -48,6 +49,12 @@ pub fn convert(config: &str, node_file: Option<&str>, cluster_id: u64) -> anyhow
         None => node_named_in(&written)?,
     };
     node.cluster_id = Some(format!("{cluster_id:016x}"));
+    // Without the key, a node with an outdated copy would take its share over.
+    let failover = written.get("samba").and_then(|samba| samba.get("dfs")?.get("failover")?.as_bool());
+    ensure!(
+        failover != Some(false),
+        "[samba.dfs] failover = false no longer exists: set the cluster up as docs/operating/second-site.md says"
+    );
     let config = if remove(&mut written).is_empty() { config.to_owned() } else { written.to_string() };
     Ok(Converted { config, node_file: node.text()? })
 }
@@ -58,6 +65,7 @@ fn node_named_in(config: &Table) -> anyhow::Result<NodeFile> {
     Ok(NodeFile {
         id: get("node", "id").context("[node] id is missing")?.try_into()?,
         role: Role::of(serves),
+        remote: false,
         cluster_id: None,
         nodes: get("cluster", "nodes").context("[cluster] nodes is missing")?.try_into()?,
         initial: None,
@@ -67,6 +75,11 @@ fn node_named_in(config: &Table) -> anyhow::Result<NodeFile> {
 /// Fails if the configuration `text` has retired keys. Errors of syntax are left to the caller.
 pub(super) fn refuse(path: &Path, text: &str) -> anyhow::Result<()> {
     let found = remove(&mut text.parse::<Table>().unwrap_or_default());
+    ensure!(
+        found != ["[samba.dfs] failover"],
+        "[samba.dfs] failover no longer exists: remove it from {}. If it was false, first make the nodes with delayed copies remote nodes: see docs/operating/second-site.md",
+        path.display()
+    );
     ensure!(
         found.is_empty(),
         "the configuration has keys of Holdfast 0.3.0 that no longer exist: remove {} from {}. If this node has run that release, follow \"From 0.3.0 or earlier\" in docs/operating/upgrade.md instead",

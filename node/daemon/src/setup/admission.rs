@@ -316,7 +316,9 @@ fn preview(config: &Config) -> anyhow::Result<Preview> {
     // Go by the file, as the joining machine does. It may have been edited since this sidecar started.
     let samba = toml::from_str::<Config>(&configuration)?.samba;
     let Inspection { facts, unchecked, .. } = samba.as_ref().map(Inspection::of).unwrap_or_default();
-    Ok(Preview { node_id: config.node.id, configuration, facts, unchecked })
+    let conf = samba.and_then(|it| samba::config::SambaConfig::read_quickly(&it.testparm, &it.smb_conf).ok());
+    let is_all_active = conf.is_some_and(|conf| conf.shares_opens());
+    Ok(Preview { node_id: config.node.id, configuration, facts, unchecked, is_all_active })
 }
 
 /// Builds the part of the `Welcome` message that depends only on the role of the joining machine.

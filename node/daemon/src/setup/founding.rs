@@ -119,6 +119,7 @@ impl Founding {
         let node_file = NodeFile {
             id: own.id,
             role: Role::FileServer,
+            remote: false,
             cluster_id: None,
             nodes: vec![own],
             initial: Some(initial),
@@ -234,7 +235,7 @@ mod tests {
 
     fn parsed(template: &Template, role: Role) -> Config {
         let nodes = vec![Peer::unnamed(2, "192.0.2.2:7400".to_owned())];
-        let node_file = NodeFile { id: 2, role, cluster_id: None, nodes, initial: None };
+        let node_file = NodeFile { id: 2, role, remote: false, cluster_id: None, nodes, initial: None };
         Config::parse(Path::new("holdfast.toml"), &template.text(), Some(node_file)).unwrap()
     }
 

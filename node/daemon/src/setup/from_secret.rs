@@ -259,6 +259,7 @@ mod tests {
         let node = NodeFile {
             id: 1,
             role: node_file::Role::FileServer,
+            remote: false,
             cluster_id: cluster_id.map(str::to_owned),
             nodes: vec![Peer::unnamed(1, "a:7400".to_owned())],
             initial: None,

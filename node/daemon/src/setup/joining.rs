@@ -112,14 +112,20 @@ pub async fn preview(path: &Path, token: &Token) -> anyhow::Result<(Preview, Opt
     Ok((preview, config.samba))
 }
 
-/// Joins the cluster with this name and address (`host:port`), and writes all of the node's files. An
-/// existing configuration at `path` is kept. The call can be repeated safely until [`finish`] is called.
+/// Joins the cluster with this name and address (`host:port`), and writes all of the node's files. A
+/// `remote` node has storage of its own. An existing configuration at `path` is kept. The call can be repeated safely until [`finish`] is called.
 ///
 /// # Errors
 ///
 /// Fails if the server does not match the token, if it refuses the join, or if the resulting files are
 /// unusable.
-pub async fn join(path: &Path, token: &Token, name: String, address: String) -> anyhow::Result<Joined> {
+pub async fn join(
+    path: &Path,
+    token: &Token,
+    name: String,
+    address: String,
+    remote: bool,
+) -> anyhow::Result<Joined> {
     if is_member(path)? {
         ensure!(is_unfinished(path), "this machine is a node already");
         require_own_cluster(&Config::load(path)?, token)?;
@@ -134,6 +140,7 @@ pub async fn join(path: &Path, token: &Token, name: String, address: String) -> 
     let node_file = NodeFile {
         id: welcome.node_id,
         role: Role::of(token.is_file_server),
+        remote,
         cluster_id: Some(format!("{:016x}", welcome.cluster_id)),
         nodes: welcome
             .nodes

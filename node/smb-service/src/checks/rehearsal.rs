@@ -107,7 +107,7 @@ impl Site {
     fn storage_moves(&self, context: &Context, shares_opens: bool) -> bool {
         !self.shares_storage
             && !shares_opens
-            && (self.public_addresses.get().is_empty() || context.hooks.exist())
+            && (self.public_addresses.at_this_site().is_empty() || context.hooks.exist())
     }
 }
 
@@ -336,7 +336,7 @@ impl Rehearser<'_> {
         let mut of_cluster = self.context.rehearsals.of_cluster.subscribe();
         loop {
             sleep(POLL_INTERVAL).await;
-            if !self.reach.has_tried(&self.site.public_addresses.get()) {
+            if !self.reach.has_tried(&self.site.public_addresses.at_this_site()) {
                 return;
             }
             self.plan.scan().await;
@@ -376,8 +376,9 @@ impl Rehearser<'_> {
     /// node's locks can block the storage for a while, through no fault of this node.
     fn may_wait(&mut self) -> bool {
         let replica = &self.context.replica;
-        let others = replica.read(|state| Vec::from_iter(state.nodes().map(|(node, _)| node)));
-        for node in others.into_iter().filter(|node| *node != replica.id() && !replica.is_reachable(*node)) {
+        let others =
+            replica.read(|state| Vec::from_iter(state.others_at_site_of(replica.id()).map(|(node, _)| node)));
+        for node in others.into_iter().filter(|node| !replica.is_reachable(*node)) {
             self.silent.entry(node).or_insert_with(Instant::now);
         }
         self.silent.retain(|node, since| !replica.is_reachable(*node) || since.elapsed() < RECOVERY_TIMEOUT);
@@ -390,7 +391,8 @@ impl Rehearser<'_> {
         let rehearsals = &self.context.rehearsals;
         let main_process = self.smbd.processes.main_process;
         loop {
-            let (socket, to) = self.reach.prepare(main_process, self.site.public_addresses.get()).await?;
+            let (socket, to) =
+                self.reach.prepare(main_process, self.site.public_addresses.at_this_site()).await?;
             let source = socket.local_addr()?;
             let requests = rehearsals.expect(source);
             self.smbd.opens.key_filter.page().set_rehearsal_port(source.port());
@@ -475,8 +477,9 @@ impl Rehearser<'_> {
             clients.filter(|client| !matches!(client, IpAddr::V6(ip) if ip.is_unicast_link_local()));
         // A missing route to the subnet of a public address is fine, because adding the address adds the
         // route.
-        let subnets =
-            Vec::from_iter(self.site.public_addresses.get().iter().filter_map(PublicAddressConfig::subnet));
+        let subnets = Vec::from_iter(
+            self.site.public_addresses.at_this_site().iter().filter_map(PublicAddressConfig::subnet),
+        );
         let lacks_route = |client: &IpAddr| {
             self.reach.route_to(*client).is_err() && !subnets.iter().any(|subnet| subnet.contains(client))
         };

@@ -404,7 +404,7 @@ impl Drainer {
     /// Whether another node could take over this node's clients.
     fn has_target(&self) -> bool {
         self.replica.read(|state| {
-            let mut others = state.nodes().filter(|(node, _)| *node != self.replica.id());
+            let mut others = state.others_at_site_of(self.replica.id());
             others.any(|(node, _)| state.is_service_up(node) && !state.is_drained(node))
         })
     }

@@ -30,7 +30,11 @@ pub(crate) async fn show_in_page(registrar: Arc<Registrar>) {
                 has_sessions: context.orders_writes,
                 has_late_writes: context.fences_storage && !context.orders_writes,
             };
-            (traits, state.late_writers().next().is_some(), waiting(&registrar, state, has_hooks))
+            (
+                traits,
+                state.late_writers(context.replica.id()).next().is_some(),
+                waiting(&registrar, state, has_hooks),
+            )
         };
         let known @ (traits, has_late_writers, waiting) = context.replica.read(read);
         registrar.key_filter.page().set_storage(traits);

@@ -518,7 +518,7 @@ impl Capture {
     fn is_of_deleted_file(&self, id: DurableFileId) -> bool {
         self.opens.replica.read(|state| {
             state.open(id).is_none_or(|open| {
-                let mut opens = state.opens_of_file(open.description.file);
+                let mut opens = state.opens_of_same_file(&open.description);
                 opens.any(|open| open.description.deletes_its_file())
             })
         })

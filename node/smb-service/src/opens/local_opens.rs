@@ -23,8 +23,8 @@ use samba::records::{
 use samba::{ImageChange, ImageError, OpenImage};
 use shim_protocol::Database;
 use statedb::{
-    CloseReason, DurableFileId, FileKey, ImageDigest, Open, OpenDescription, OpenState, Outcome, Rejection,
-    Request, State, Subject, Update,
+    CloseReason, DurableFileId, FileKey, ImageDigest, NodeId, Open, OpenDescription, OpenState, Outcome,
+    Rejection, Request, State, Subject, Update,
 };
 use support::error_chain::chain;
 use tokio::sync::broadcast::error::RecvError;
@@ -240,7 +240,11 @@ impl LocalOpens {
     ) -> Vec<Open> {
         let mut others: Vec<Open> = self.replica.read(|state| {
             let concerns = |open: &&Open| self.smbd.topology.can_affect(state, open, self.proposer.owner());
-            opens_sharing(state, record).filter(concerns).filter(|open| is_wanted(open)).cloned().collect()
+            opens_sharing(state, self.replica.id(), record)
+                .filter(concerns)
+                .filter(|open| is_wanted(open))
+                .cloned()
+                .collect()
         });
         // Exclude orphans that this node has just reclaimed. They belong to this node once the claim is
         // committed, but a follower's replicated state may not show that yet.
@@ -566,10 +570,16 @@ pub(crate) async fn propose_and_apply(
     Ok(outcome)
 }
 
-/// The opens that share a record, as the cluster knows them.
-pub(crate) fn opens_sharing(state: &State, record: SharedRecord) -> Box<dyn Iterator<Item = &Open> + '_> {
+/// The opens that share a record of the node `here`, as the cluster knows them.
+pub(crate) fn opens_sharing(
+    state: &State,
+    here: NodeId,
+    record: SharedRecord,
+) -> Box<dyn Iterator<Item = &Open> + '_> {
     match record {
-        SharedRecord::ShareModes(file) | SharedRecord::Locks(file) => Box::new(state.opens_of_file(file)),
+        SharedRecord::ShareModes(file) | SharedRecord::Locks(file) => {
+            Box::new(state.opens_of_file_at(here, file))
+        }
         SharedRecord::Lease(lease) => Box::new(state.opens_of_lease(lease)),
     }
 }

@@ -194,6 +194,11 @@ impl TreeConnects {
         self.shares.range(first..=last)
     }
 
+    /// The processes that have tree connects to a share.
+    pub(crate) fn processes_in(&self, share: &ShareName) -> BTreeSet<u32> {
+        self.shares.iter().filter(|(_, it)| *it == share).map(|(connect, _)| connect.process).collect()
+    }
+
     /// The processes that have tree connects.
     pub(crate) fn processes(&self) -> BTreeSet<u32> {
         self.shares.keys().map(|connect| connect.process).collect()

@@ -85,6 +85,8 @@ impl Refused {
                 | Rejection::NotOwner { .. }
                 | Rejection::CreateGuidMismatch(_)
                 | Rejection::ShareServedElsewhere { .. }
+                | Rejection::ShareAtOtherSite(_)
+                | Rejection::ShareMoving(_)
                 | Rejection::NodeDrained(_) => return None,
                 _ => CloseReason::NotReplicated,
             },

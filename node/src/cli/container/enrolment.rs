@@ -95,6 +95,7 @@ fn of_founder(environment: &Environment) -> NodeFile {
     NodeFile {
         id: environment.own.id,
         role: Role::FileServer,
+        remote: false,
         cluster_id: None,
         nodes: environment.founders.clone(),
         initial: Some(Initial { node_down_after_ms, ..Initial::default() }),
@@ -152,6 +153,7 @@ async fn join(own: &Peer, Contact { connection, status }: &Contact) -> anyhow::R
     Ok(NodeFile {
         id,
         role: Role::FileServer,
+        remote: false,
         cluster_id: Some(format!("{:016x}", status.cluster_id)),
         nodes: others.chain([Peer { id, ..own.clone() }]).collect(),
         initial: None,

@@ -20,10 +20,6 @@ pub struct DfsConfig {
     pub servers: Vec<DfsServer>,
     /// The links.
     pub links: Vec<DfsLink>,
-    /// Whether a link fails over to another node when its first target is down. If false, it has only one
-    /// target.
-    #[serde(default = "yes")]
-    pub failover: bool,
     /// Whether a link switches back to a preferred node once no client is using the share.
     #[serde(default = "yes")]
     pub failback: bool,
@@ -121,6 +117,11 @@ impl DfsServer {
 }
 
 impl DfsLink {
+    /// Whether a server has the link's share, or a copy of it.
+    pub fn leads_to(&self, server: &DfsServer) -> bool {
+        self.nodes.is_empty() || self.nodes.contains(&server.node)
+    }
+
     /// The target share.
     pub fn share(&self) -> &str {
         let last = self.name.rsplit('/').next().unwrap_or_default();
@@ -129,12 +130,6 @@ impl DfsLink {
 }
 
 impl DfsConfig {
-    /// Whether a link's current first target stays first for as long as it is usable. This is the case if
-    /// `failover` or `failback` is off.
-    pub fn keeps_first_target(&self) -> bool {
-        !(self.failover && self.failback)
-    }
-
     /// The site of a node. Empty if there are no sites.
     pub(crate) fn site_of_node(&self, node: u64) -> &str {
         self.servers.iter().find(|server| server.node == node).map_or("", |server| &server.site)
@@ -150,11 +145,10 @@ impl DfsConfig {
     /// Returns the servers that may be targets of `link`. `site` is the site of the node that hands out the
     /// referral.
     pub fn servers_of<'a>(&'a self, link: &'a DfsLink, site: &'a str) -> impl Iterator<Item = &'a DfsServer> {
-        let has_share = move |server: &DfsServer| link.nodes.is_empty() || link.nodes.contains(&server.node);
         let is_excluded = move |server: &DfsServer| {
             self.exclude_other_sites && server.priority == Priority::Normal && server.site != site
         };
-        self.servers.iter().filter(move |server| has_share(server) && !is_excluded(server))
+        self.servers.iter().filter(move |server| link.leads_to(server) && !is_excluded(server))
     }
 
     /// Returns a message for each invalid value. `members` are the nodes of the cluster, and `own` is this

@@ -27,11 +27,7 @@ pub(crate) fn read(path: &Path) -> Result<Option<String>> {
 }
 
 /// Creates or atomically replaces a link.
-///
-/// # Errors
-///
-/// If the link cannot be written.
-pub fn write(path: &Path, targets: &str) -> Result<()> {
+pub(crate) fn write(path: &Path, targets: &str) -> Result<()> {
     let text = format!("{PREFIX}{targets}");
     if read(path)?.is_none() {
         return symlink(text, path).with_context(|| failed(path));

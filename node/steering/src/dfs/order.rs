@@ -7,6 +7,9 @@
 //!
 //! Nodes that are down come last, but stay in the list, because clients cache a referral for ten minutes.
 //! Within that time, a node that was down may return, and the node that replaced it may fail.
+//!
+//! A node with a delayed copy is not in the list. During an ordinary failover, clients would go there and be
+//! refused, instead of waiting for their handles.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +26,16 @@ pub struct Services {
     pub up: BTreeSet<u64>,
     /// The node that serves each share. With separate servers, no other node admits clients to that share.
     pub serving: BTreeMap<ShareName, u64>,
+    /// The remote nodes.
+    pub remote: BTreeSet<u64>,
+    /// The remote node that has the current copy of a share. The main site has those of all other shares.
+    pub at_remote: BTreeMap<ShareName, u64>,
+}
+
+impl Services {
+    fn has_current_copy(&self, node: u64, share: &ShareName) -> bool {
+        self.at_remote.get(share).map_or_else(|| !self.remote.contains(&node), |remote| *remote == node)
+    }
 }
 
 /// The rank of a target, best first.
@@ -30,8 +43,7 @@ pub struct Services {
 pub(crate) enum Rank {
     /// The server is currently serving the share.
     Serving,
-    /// The target is currently the link's first target. It keeps that position because `failover` or
-    /// `failback` is off.
+    /// The target is currently the link's first target. It keeps that position because `failback` is off.
     Kept,
     /// The server is configured with priority `first`.
     First,
@@ -85,30 +97,31 @@ pub fn targets<'a>(
 ) -> Vec<Target<'a>> {
     let costs = costs_from(site, &dfs.site_links);
     let share = link.share();
-    let is_target = |node: &&u64| dfs.servers_of(link, site).any(|server| server.node == **node);
-    let serving = services.serving.get(&ShareName::new(share)).filter(is_target);
-    let kept = first.filter(|_| serving.is_none() && dfs.keeps_first_target());
+    let name = ShareName::new(share);
+    let is_current = |server: &&DfsServer| services.has_current_copy(server.node, &name);
+    let mut servers = Vec::from_iter(dfs.servers_of(link, site).filter(is_current));
+    if servers.is_empty() {
+        // The share has moved to a site that `exclude_other_sites` excludes.
+        servers.extend(dfs.servers.iter().filter(|server| link.leads_to(server)).filter(is_current));
+    }
+    let serving = services.serving.get(&name).filter(|node| servers.iter().any(|it| it.node == **node));
+    let kept = first.filter(|_| serving.is_none() && !dfs.failback);
     let target = |server: &'a DfsServer| {
         let is_up = services.up.contains(&server.node);
         let rank = match server.priority {
             _ if serving == Some(&server.node) => Rank::Serving,
-            // If failover is disabled, keep the current target even while it is down. Clients then wait for
-            // it to return.
-            _ if kept == Some(&*server.target(share)) && (is_up || !dfs.failover) => Rank::Kept,
+            _ if kept == Some(&*server.target(share)) && is_up => Rank::Kept,
             Priority::First => Rank::First,
             Priority::Normal => costs.get(&*server.site).map_or(Rank::NotLinked, |cost| Rank::Cost(*cost)),
             Priority::Last => Rank::Last,
         };
         Target { server, share, rank, is_up }
     };
-    let mut targets: Vec<_> = dfs.servers_of(link, site).map(target).collect();
-    targets.sort_by_key(|target| {
-        let is_last_resort = !target.is_up && target.rank != Rank::Kept;
-        (is_last_resort, target.rank, random_place(link, target.server))
-    });
-    if !dfs.failover {
-        targets.truncate(1);
-    }
+    let mut targets: Vec<_> = servers.into_iter().map(target).collect();
+    targets.sort_by_key(|target| (!target.is_up, target.rank, random_place(link, target.server)));
+    // The nodes of a pair have their public address as their host.
+    let mut hosts = BTreeSet::new();
+    targets.retain(|target| hosts.insert(&target.server.host));
     targets
 }
 
@@ -172,7 +185,6 @@ mod tests {
             share: "dfs".to_owned(),
             servers: (1..).zip(servers).map(server).collect(),
             links: vec![DfsLink { name: "data".to_owned(), share: None, nodes: Vec::new() }],
-            failover: true,
             failback: true,
             sites: Vec::new(),
             site_links: site_links.iter().map(site_link).collect(),
@@ -182,7 +194,11 @@ mod tests {
 
     fn services(up: &[u64], serving: Option<u64>) -> Services {
         let serving = serving.map(|node| (ShareName::new("data"), node));
-        Services { up: up.iter().copied().collect(), serving: serving.into_iter().collect() }
+        Services {
+            up: up.iter().copied().collect(),
+            serving: serving.into_iter().collect(),
+            ..<_>::default()
+        }
     }
 
     /// The nodes and the ranks of the only link's targets.
@@ -249,14 +265,19 @@ mod tests {
     }
 
     #[test]
-    fn without_failover_a_link_follows_only_the_serving_node() {
-        let mut dfs = dfs(&[("", NORMAL), ("", NORMAL)], &[]);
-        dfs.failover = false;
-        let order_of =
-            |up: &[u64], serving| nodes(&order(&dfs, "", &services(up, serving), Some(r"files2\data")));
-        assert_eq!(order_of(&[1, 2], None), [2]);
-        assert_eq!(order_of(&[1], None), [2], "its clients wait");
-        assert_eq!(order_of(&[1], Some(1)), [1]);
+    fn a_link_never_leads_to_a_delayed_copy() {
+        let mut dfs = dfs(&[("a", NORMAL), ("a", NORMAL), ("b", NORMAL)], &[]);
+        dfs.exclude_other_sites = true;
+        let order_of = |site, up: &[u64], current: Option<u64>| {
+            let at_remote = current.map(|node| (ShareName::new("data"), node)).into_iter().collect();
+            let services = Services { remote: [3].into(), at_remote, ..services(up, None) };
+            Vec::from_iter(BTreeSet::from_iter(nodes(&order(&dfs, site, &services, None))))
+        };
+        for site in ["a", "b"] {
+            assert_eq!(order_of(site, &[1, 2, 3], None), [1, 2]);
+            assert_eq!(order_of(site, &[3], None), [1, 2], "its clients wait");
+            assert_eq!(order_of(site, &[1, 2], Some(3)), [3]);
+        }
     }
 
     prop_compose! {
@@ -264,7 +285,7 @@ mod tests {
         fn any_dfs()(
             servers in vec((0..4_usize, 0..5_usize), 1..8),
             site_links in vec((0..4_usize, 0..4_usize, 0..300_u32), 0..8),
-            flags in any::<[bool; 3]>(),
+            flags in any::<[bool; 2]>(),
         ) -> DfsConfig {
             const SITES: [&str; 4] = ["a", "b", "c", "d"];
             let priorities = [Priority::First, NORMAL, NORMAL, NORMAL, Priority::Last];
@@ -272,8 +293,8 @@ mod tests {
                 servers.into_iter().map(|(site, priority)| (SITES[site], priorities[priority])).collect();
             let site_links: Vec<_> =
                 site_links.into_iter().map(|(one, other, cost)| (SITES[one], SITES[other], cost)).collect();
-            let [failover, failback, exclude_other_sites] = flags;
-            DfsConfig { failover, failback, exclude_other_sites, ..dfs(&servers, &site_links) }
+            let [failback, exclude_other_sites] = flags;
+            DfsConfig { failback, exclude_other_sites, ..dfs(&servers, &site_links) }
         }
     }
 
@@ -291,7 +312,7 @@ mod tests {
             let link = dfs.links[0].clone();
             let expected = dfs.servers_of(&link, "a").count();
             let order = targets(&dfs, &link, "a", &services, Some(&first));
-            prop_assert_eq!(order.len(), if dfs.failover { expected } else { expected.min(1) });
+            prop_assert_eq!(order.len(), if expected == 0 { dfs.servers.len() } else { expected });
             for pair in order.windows(2) {
                 prop_assert!(pair[0].is_up || !pair[1].is_up, "a node that is down is before one that is up");
                 prop_assert!(pair[0].is_up != pair[1].is_up || pair[0].rank <= pair[1].rank);

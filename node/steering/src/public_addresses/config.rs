@@ -128,6 +128,15 @@ impl TryFrom<pb::PublicAddress> for PublicAddressConfig {
     }
 }
 
+/// The addresses that must be on the node that serves `share`.
+pub fn leading_to(configured: &[PublicAddressConfig], share: &ShareName) -> BTreeSet<IpAddr> {
+    groups(configured)
+        .into_iter()
+        .filter(|group| group.has_share(share))
+        .flat_map(|it| it.addresses)
+        .collect()
+}
+
 /// Addresses that stay together at one node, because clients reach the same shares through them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AddressGroup {

@@ -103,6 +103,15 @@ impl ClusterAddresses {
         Arc::clone(&self.known.borrow().entries)
     }
 
+    /// The addresses that this node could hold. A remote node holds none.
+    pub fn at_this_site(&self) -> Arc<[PublicAddressConfig]> {
+        if self.replica.read(|state| state.is_remote(self.replica.id())) {
+            Arc::default()
+        } else {
+            self.get()
+        }
+    }
+
     /// Subscribes to changes of the list.
     pub fn subscribe(&self) -> watch::Receiver<KnownAddresses> {
         self.known.subscribe()

@@ -11,9 +11,9 @@ use statedb::{
     FileChanging, FileKey, FileStamp, FileState, FileSynced, HookReport, ImageDigest, Incarnation, Instance,
     Lease, LeaseEpoch, LeaseKey, LeaseState, LeaseVersion, Limits, LocksChange, LogId, Millis, Node, NodeId,
     NodeState, Observation, ObservationKind, Open, OpenDescription, OpenState, Oplock, OplockState, Origin,
-    Outcome, Owner, PublicAddress, Reclaim, Record, Rejection, Request, SealedRow, Settings, SettingsChange,
-    ShareAccess, ShareName, Sid, Silence, StorageChange, StorageClient, StorageState, Timestamp, Timing,
-    Transaction, Update,
+    Outcome, Owner, PlacementChange, PublicAddress, Reclaim, Record, Rejection, Request, SealedRow, Settings,
+    SettingsChange, ShareAccess, ShareName, Sid, Silence, StorageChange, StorageClient, StorageState,
+    Timestamp, Timing, Transaction, Update,
 };
 
 use super::super::decode;
@@ -222,6 +222,37 @@ fn database_changes() -> Named<DatabaseChange> {
     ]
 }
 
+pub(super) fn job() -> statedb::Job {
+    let order = statedb::JobOrder {
+        kind: statedb::JobKind::Move,
+        from: Some(OWNER),
+        to: Owner { node: NodeId(3), incarnation: Incarnation(4) },
+        addresses: [public_address()].into(),
+        pins: true,
+        force: true,
+        overwrite: true,
+    };
+    let synced = Some(statedb::Synced { unix_ms: 150, root: 151 });
+    statedb::Job { id: 152, order, step: statedb::JobStep::Ended, synced, failure: Some("it failed".into()) }
+}
+
+fn placement() -> statedb::Placement {
+    let copy = statedb::DelayedCopy { synced_unix_ms: Some(153), is_replaceable: true };
+    let copies = [(statedb::Site(4), copy)].into();
+    statedb::Placement { site: statedb::Site(3), pinned: Some(OWNER), copies, job: Some(job()) }
+}
+
+fn placement_changes() -> Named<PlacementChange> {
+    let statedb::Job { id, order, step, synced, failure } = job();
+    vec![
+        ("set-remote", PlacementChange::SetRemote { node: NodeId(3) }),
+        ("restore-placements", PlacementChange::Restore { placements: [(share(), placement())].into() }),
+        ("begin-job", PlacementChange::Begin { share: share(), order }),
+        ("end-step", PlacementChange::EndStep { share: share(), job: id, step, synced, failure }),
+        ("cancel-job", PlacementChange::Cancel { share: share(), job: id }),
+    ]
+}
+
 pub(super) fn commands() -> Named<Command> {
     let register = |arbiter| Command::RegisterNode { node: NodeId(1), instance: Instance([19; 16]), arbiter };
     let node_down = |silence| Command::NodeDown { node: NodeId(1), incarnation: Incarnation(2), silence };
@@ -298,6 +329,9 @@ pub(super) fn commands() -> Named<Command> {
     for (name, change) in database_changes() {
         commands.push((name, Command::ChangeDatabases(change)));
     }
+    for (name, change) in placement_changes() {
+        commands.push((name, Command::ChangePlacement(Box::new(change))));
+    }
     commands
 }
 
@@ -324,6 +358,9 @@ pub(super) fn outcomes() -> Named<Outcome> {
         ("rejected-costs-quorum", Outcome::Rejected(Rejection::CostsQuorum(NodeId(2)))),
         ("rejected-node-drained", Outcome::Rejected(Rejection::NodeDrained(NodeId(2)))),
         ("rejected-node-not-found", Outcome::Rejected(Rejection::NodeNotFound(NodeId(2)))),
+        ("rejected-share-at-other-site", Outcome::Rejected(Rejection::ShareAtOtherSite(share()))),
+        ("rejected-share-moving", Outcome::Rejected(Rejection::ShareMoving(share()))),
+        ("rejected-placement", Outcome::Rejected(Rejection::PlacementRefused("why".into()))),
     ]
 }
 
@@ -464,6 +501,8 @@ pub(super) fn records() -> Named<Record> {
         ("node-down", Record::Node(NodeId(2), down)),
         ("share", Record::Share(share(), OWNER)),
         ("directories", Record::Directories(share(), ["/srv/a", "/srv/b"].map(Directory::new).into())),
+        ("remote-node", Record::RemoteNode(NodeId(3))),
+        ("placement", Record::Placement(share(), Box::new(placement()))),
         ("open-connected", open(plain_description(), Arbiter::SmbServer, connected)),
         ("open-kept", open(batch.clone(), Arbiter::SmbServer, waits(Some(OWNER)))),
         ("open-orphaned", open(batch, Arbiter::SmbServer, waits(None))),
@@ -680,7 +719,7 @@ fn every_golden_file_decodes_to_its_sample() {
     check_message("AppliedMeta", "meta-unix-origin", &pb::AppliedMeta { unix_origin_ms, ..meta });
 }
 
-fn history_rows() -> [(&'static str, pb::history_record::Row); 9] {
+fn history_rows() -> [(&'static str, pb::history_record::Row); 10] {
     use crate::pb::{events::v1 as events, ops::v1 as ops, smb::v1 as smb};
     use pb::history_record::Row;
     let position = pb::HistoryPosition {
@@ -722,7 +761,9 @@ fn history_rows() -> [(&'static str, pb::history_record::Row); 9] {
         lost: 0,
         smallest_margin_ms: Some(17),
         opens: vec![open.clone()],
+        ..ops::Failover::default()
     };
+    let moved = ops::Failover { share: "data".to_owned(), job: Some((&job()).into()), ..failover.clone() };
     let sample = ops::Sample { unix_ms: 1, opens: 2, disconnected: 3, services: 4, requests: 5, lost: 6 };
     [
         (
@@ -738,6 +779,7 @@ fn history_rows() -> [(&'static str, pb::history_record::Row); 9] {
             "failover-never-durable",
             Row::Failover(ops::Failover { never_durable: 3, held: Some(4), ..failover.clone() }),
         ),
+        ("failover-of-share", Row::Failover(moved)),
         ("failover", Row::Failover(failover)),
         ("waiting", Row::Waiting(pb::WaitingOpens { failovers: [(1, 7)].into(), claimed: Vec::new() })),
         ("waiting-claimed", Row::Waiting(pb::WaitingOpens { failovers: [(1, 7)].into(), claimed: vec![1] })),

@@ -22,8 +22,10 @@ impl State {
             return Ok(());
         }
         let is_others = |open: &&Open| open.holder().is_some_and(|holder| holder != owner);
-        let other =
-            self.opens_of_file(reported.file).filter(is_others).find(|open| contradicts(reported, open));
+        let other = self
+            .opens_of_file_at(owner.node, reported.file)
+            .filter(is_others)
+            .find(|open| contradicts(reported, open));
         let Some((with, holder)) = other.map(|open| (open.description.durable_file_id, open.holder())) else {
             return Ok(());
         };
@@ -43,7 +45,8 @@ impl State {
         if self.gains_nothing(reported) {
             return;
         }
-        let contradicted = self.opens_of_file(reported.file).filter(|open| contradicts(reported, open));
+        let contradicted =
+            self.opens_of_file_at(owner.node, reported.file).filter(|open| contradicts(reported, open));
         let contradicted: Vec<_> =
             contradicted.map(|open| (open.description.durable_file_id, open.holder())).collect();
         for (with, holder) in contradicted {

@@ -87,7 +87,7 @@ impl State {
                 });
             }
         }
-        self.edit_deleted_file(report.file, |known| match report.opens.is_empty() {
+        self.edit_deleted_file(owner, report.file, |known| match report.opens.is_empty() {
             true => known.is_stale |= report.changes_data,
             false => known.is_changing = true,
         });
@@ -124,7 +124,7 @@ impl State {
                 });
             }
         }
-        self.edit_deleted_file(report.file, |known| known.take_report(report));
+        self.edit_deleted_file(owner, report.file, |known| known.take_report(report));
         Outcome::Updated
     }
 
@@ -166,7 +166,9 @@ impl State {
             Some(holder) if holder == owner || self.has_records_of(owner, open) => Relation::Known,
             _ => Relation::Unknown,
         };
-        self.opens_of_file(file).map(|open| (open.description.durable_file_id, relation(open))).collect()
+        self.opens_of_file_at(owner.node, file)
+            .map(|open| (open.description.durable_file_id, relation(open)))
+            .collect()
     }
 }
 

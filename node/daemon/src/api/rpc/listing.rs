@@ -49,7 +49,7 @@ pub(super) struct Predictor {
 
 impl Predictor {
     fn predict(&self, state: &State, open: &Open) -> pb::Prediction {
-        let has_other_open = || state.opens_of_file(open.description.file).nth(1).is_some();
+        let has_other_open = || state.opens_of_same_file(&open.description).nth(1).is_some();
         let outlook = self.outlooks.get(&open.description.share).copied().unwrap_or(pb::Outlook::Unverified);
         pb::Prediction {
             survival: self.servers.predict(open, has_other_open).into(),

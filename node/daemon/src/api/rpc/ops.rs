@@ -3,6 +3,7 @@
 //! Reads are served from the local replica and may be stale. The status includes the last applied index.
 
 mod addresses;
+mod moves;
 
 use std::sync::Arc;
 
@@ -16,9 +17,10 @@ use proto::pb::events::v1 as events;
 use proto::pb::ops::v1 as pb;
 use proto::pb::ops::v1::change_nodes_request::Change;
 use proto::pb::ops::v1::ops_server::{Ops, OpsServer};
+use proto::pb::smb::v1 as smb;
 use statedb::{
-    ChangeSettings, Command, DrainCause, DurableFileId, Millis, NodeId, Outcome, Rejection, RemediationLimit,
-    Settings, ShareName, State, StorageChange, StorageState,
+    ChangeSettings, Command, DrainCause, DurableFileId, JobStep, Millis, NodeId, Outcome, PlacementChange,
+    Rejection, RemediationLimit, Settings, ShareName, State, StorageChange, StorageState,
 };
 use steering::public_addresses;
 use support::config::is_loopback;
@@ -389,6 +391,40 @@ impl Ops for OpsService {
         .await?;
         let drain = self.raft.read(|state| state.node(id).and_then(|node| node.drained_at));
         Ok(audited(pb::DrainNodeResponse { drain, ..answer }, format!("node_id={id} drained=true")))
+    }
+
+    async fn move_share(&self, request: Request<pb::MoveShareRequest>) -> RpcResult<pb::MoveShareResponse> {
+        let request = request.into_inner();
+        let response = self.begin_job(&request).await?;
+        if response.job.is_none() {
+            return Ok(Response::new(response));
+        }
+        let pb::MoveShareRequest { share, node_id, force, overwrite, .. } = &request;
+        let kind = verdict::name_of(&request.kind().as_str_name()["JOB_".len()..]);
+        Ok(audited(
+            response,
+            format!("share={share:?} node_id={node_id} job={kind} force={force} overwrite={overwrite}"),
+        ))
+    }
+
+    async fn cancel_job(&self, request: Request<pb::CancelJobRequest>) -> RpcResult<pb::CancelJobResponse> {
+        let share = ShareName::new(&request.into_inner().share);
+        let newest = || self.raft.read(|state| state.placement(&share)?.job.clone());
+        let job = newest().filter(|job| job.step != JobStep::Ended || job.failure.is_some());
+        let job = job.ok_or_else(|| Status::failed_precondition(format!("share {share} has no job")))?.id;
+        let cancel = PlacementChange::Cancel { share: share.clone(), job };
+        self.carry_out(Command::ChangePlacement(Box::new(cancel))).await?;
+        if newest().is_some_and(|now| now.id == job && now.failure.is_none()) {
+            return Err(Status::failed_precondition(
+                "it is too late: let the job end, and move the share back",
+            ));
+        }
+        Ok(audited(pb::CancelJobResponse {}, format!("share={:?} cancelled=true", share.as_str())))
+    }
+
+    async fn placement(&self, request: Request<pb::PlacementRequest>) -> RpcResult<smb::Placement> {
+        let share = ShareName::new(&request.into_inner().share);
+        Ok(Response::new(self.raft.read(|state| state.placement(&share).map(Into::into)).unwrap_or_default()))
     }
 
     async fn change_nodes(

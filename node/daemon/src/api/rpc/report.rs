@@ -8,7 +8,7 @@ use cluster::net::transport::Transport;
 use proto::pb::ops::v1::{self as ops, Finding, NodeReport, NonDurableOpens};
 use rustix::fs::statvfs;
 use samba::databases::NonDurableOpen;
-use statedb::{Millis, NodeId};
+use statedb::{Millis, NodeId, ShareName};
 use steering::public_addresses;
 use support::checks::{Demand, Probe};
 use support::health_warning::{Kind, Topic};
@@ -47,6 +47,9 @@ const PUBLIC_ADDRESSES: Kind = Kind {
 /// request is cancelled. Without this limit, each request would therefore block one more thread while the
 /// storage hangs.
 static ONE_SEARCH_AT_A_TIME: Semaphore = Semaphore::const_new(1);
+
+/// How long a node waits for its storage while it reports on a share.
+const SHARE_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Parts {
     /// Starts the probes that every node has, with or without Samba.
@@ -120,6 +123,8 @@ impl Parts {
             relaxed_shares: service.map(|service| service.relaxed_shares()).unwrap_or_default(),
             is_recovering: self.raft.recovery().is_some(),
             non_durable_opens: None,
+            share: None,
+            is_remote: self.config.is_remote(),
             canary_age_ms: self.raft.canaries.age().map(|age| Millis::from(age).0),
             is_learner: self.raft.membership().is_learner(),
             emptied_for: service.map(|service| service.emptied_for()),
@@ -180,6 +185,7 @@ impl Parts {
             (Topic::Addresses, self.dfs_warning.get()),
             (Topic::Addresses, self.addresses.warnings()),
             (Topic::Addresses, self.own_addresses.warnings()),
+            (Topic::Copy, self.placements_warning.get()),
             (Topic::Starved, of(smbd.timer_kills.warning())),
             (Topic::Hook, smbd.hooks.warnings()),
             (Topic::Setup, of(self.forgotten_upgrade())),
@@ -213,15 +219,41 @@ impl Parts {
     /// Lists the non-durable opens of this node's `smbd`, or returns `None` if they cannot be determined. The
     /// total in `number` also counts the opens that Holdfast has stopped protecting.
     pub(crate) async fn non_durable_opens(&self) -> Option<NonDurableOpens> {
+        let mut opens = opens_to_pb(&self.search_non_durable_opens().await?);
+        opens.number += self.smbd.degraded.in_use_len() as u64;
+        Some(opens)
+    }
+
+    /// The part of the report that concerns the move of a share. Its clients lose their connections, and so
+    /// their non-durable opens in other shares too.
+    pub(crate) async fn report_on_share(&self, share: &ShareName) -> NodeReport {
+        let Some(service) = self.smb_service.get() else { return NodeReport::default() };
+        let clients = service.clients_of(share);
+        let opens = if clients.is_empty() { Some(Vec::new()) } else { self.search_non_durable_opens().await };
+        let of_clients = |opens: Vec<NonDurableOpen>| {
+            let mut opens =
+                opens_to_pb(&Vec::from_iter(opens.into_iter().filter(|it| it.is_of_any(&clients))));
+            // It is not known whose these are.
+            opens.number += if clients.is_empty() { 0 } else { self.smbd.degraded.in_use_len() as u64 };
+            opens
+        };
+        let (service, share) = (Arc::clone(service), share.clone());
+        let report = support::os::run_detached(move || service.report_on_share(&share));
+        NodeReport {
+            share: tokio::time::timeout(SHARE_REPORT_TIMEOUT, report).await.ok(),
+            non_durable_opens: opens.map(of_clients),
+            ..NodeReport::default()
+        }
+    }
+
+    async fn search_non_durable_opens(&self) -> Option<Vec<NonDurableOpen>> {
         let service = Arc::clone(self.smb_service.get()?);
         let search = ONE_SEARCH_AT_A_TIME.acquire().await;
         let found = tasks::spawn("non-durable-opens", async move {
             let _search = search;
             service.non_durable_opens().await
         });
-        let mut opens = opens_to_pb(&found.await.ok()??);
-        opens.number += self.smbd.degraded.in_use_len() as u64;
-        Some(opens)
+        found.await.ok()?
     }
 }
 

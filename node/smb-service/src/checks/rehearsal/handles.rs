@@ -27,7 +27,7 @@ use samba::OpenImage;
 use samba::config::SambaConfig;
 use samba::records::file_key;
 use shim_protocol::{NOT_OFFERED, Rehearsal};
-use statedb::{CopiedOpens, Directory, DurableFileId, NodeId, Open, OpenDescription, ShareName, Sid};
+use statedb::{Directory, DurableFileId, NodeId, Open, OpenDescription, ShareName, Sid};
 use support::health_warning::{Kind, Topic};
 use support::mounts::{Mount, Mounts};
 
@@ -222,9 +222,9 @@ pub(super) struct HandleJobs {
 impl HandleJobs {
     /// Finds the users that have handles on other nodes, and with `has_cephfs` also here. `static_entries`
     /// are the addresses with static ARP entries. The call blocks for about a microsecond per open.
-    pub(super) fn scan(
+    pub(super) fn scan<'a>(
         &mut self,
-        opens: &CopiedOpens,
+        opens: impl Iterator<Item = &'a Open>,
         here: NodeId,
         has_cephfs: bool,
         static_entries: &[String],
@@ -235,7 +235,7 @@ impl HandleJobs {
         self.candidates.clear();
         self.users.clear();
         self.shares.clear();
-        for open in opens.iter() {
+        for open in opens {
             let description = &open.description;
             let id = description.durable_file_id;
             self.shares.insert(description.share.clone());

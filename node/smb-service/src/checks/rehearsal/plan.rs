@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use proto::pb::ops::v1::Finding;
 use samba::config::{SambaConfig, ShareSection};
-use statedb::{DurableFileId, ShareName, State};
+use statedb::{DurableFileId, Open, ShareName, State};
 use support::checks::{Demand, Probe, RECENT_FOR};
 use support::health_warning::Topic;
 use support::mounts::Mounts;
@@ -293,11 +293,17 @@ impl<'a> Plan<'a> {
         }
         let opens = replica.read(State::copy_opens);
         let here = replica.id();
+        let (site, sites) = replica.read(|state| {
+            let sites = state.placements().iter().map(|(share, placement)| (share.clone(), placement.site));
+            (state.site_of(here), BTreeMap::from_iter(sites))
+        });
         let mut handles = std::mem::take(&mut self.handles);
         let (has_cephfs, static_entries) =
             (self.machine.mounts.has_cephfs(), self.machine.static_entries.clone());
         let scan = move || {
-            handles.scan(&opens, here, has_cephfs, &static_entries);
+            let is_at_site =
+                |open: &&Open| sites.get(&open.description.share).copied().unwrap_or_default() == site;
+            handles.scan(opens.iter().filter(is_at_site), here, has_cephfs, &static_entries);
             handles
         };
         self.handles = os::run_blocking(scan).await;

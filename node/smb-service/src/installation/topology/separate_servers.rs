@@ -100,6 +100,7 @@ impl Topology for SeparateServers {
     fn placer(&self, state: &State, share: &ShareName, here: Owner) -> Placer {
         match state.serving_node(share) {
             Some(serving) if serving != here => Placer::Elsewhere,
+            _ if !state.has_current_copy(here.node, share) => Placer::Elsewhere,
             _ => Placer::Here,
         }
     }

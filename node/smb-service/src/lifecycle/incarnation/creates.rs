@@ -95,7 +95,10 @@ impl Incarnation {
         };
         let guids = (ClientGuid(create.client_guid), CreateGuid(create.create_guid));
         let is_same = |open: &&Open| (open.description.client_guid, open.description.create_guid) == guids;
-        let found = self.opens.replica.read(|state| opens_sharing(state, record).find(is_same).cloned())?;
+        let found = self
+            .opens
+            .replica
+            .read(|state| opens_sharing(state, self.opens.replica.id(), record).find(is_same).cloned())?;
         let found = self.opens.replica.verified(found).description;
         OpenImage::decode(&found.image).is_ok_and(|image| image.entry().uid == create.uid).then_some(found)
     }
@@ -103,7 +106,7 @@ impl Incarnation {
     /// Handles [`shim_protocol::Request::Contending`].
     async fn contending(&self, file: FileKey, access: AccessMask, process: u32) -> Result<Reply, Refused> {
         let in_the_way: Vec<_> = self.opens.replica.read(|state| {
-            let opens = state.opens_of_file(file).map(|open| &open.description);
+            let opens = state.opens_of_file_at(self.owner().node, file).map(|open| &open.description);
             opens
                 .filter(|open| {
                     open.delete_on_close || (open.deletes_its_file() && access.breaks(open.oplock))

@@ -116,7 +116,10 @@ impl Incarnation {
             .collect();
         let replica = &self.context.replica;
         if !writers.is_empty() {
-            let nodes = replica.read(|state| Vec::from_iter(state.nodes().map(|(node, _)| node)));
+            let nodes = replica.read(|state| {
+                let others = state.others_at_site_of(replica.id()).map(|(node, _)| node);
+                Vec::from_iter(others.chain([replica.id()]))
+            });
             let settled =
                 join_all(nodes.into_iter().map(|node| self.until_writers_are_settled(node, &writers)));
             if timeout(WRITERS_TIMEOUT, settled).await.is_err() {
@@ -125,7 +128,7 @@ impl Incarnation {
         }
         // Also wait until every dead node that could still write to the storage is fenced. No timeout is
         // needed here, because the fence has its own timeout.
-        replica.until(|state| state.late_writers().next().is_none()).await;
+        replica.until(|state| state.late_writers(replica.id()).next().is_none()).await;
         Ok(())
     }
 

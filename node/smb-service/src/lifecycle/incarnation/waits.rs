@@ -1,8 +1,8 @@
 //! The points at which the sidecar makes a reconnecting client wait. Each of these steps comes after Samba's
 //! access checks, and none runs while a record is locked.
 //!
-//! - `tree_connect` runs before `smbd` uses the storage. It waits while this node is drained, and until the
-//!   storage is available here and dead nodes are fenced.
+//! - `tree_connect` runs before `smbd` uses the storage. It waits while the share moves or this node is
+//!   drained, and until the storage is available here and dead nodes are fenced.
 //! - `enter_share` runs before `smbd` responds to the tree connect. It waits until this node serves the share
 //!   and has placed the share's orphans.
 //! - `look_up` runs before a reclaim reads the open's record. It waits until the previous process or node has
@@ -68,6 +68,9 @@ impl Incarnation {
         share: &ShareName,
         client: &str,
     ) -> Result<GateDecision, RequestError> {
+        if let Some(refusal) = self.gate.wait_while_moving(share).await {
+            return Ok(refusal);
+        }
         self.gate.wait_while_drained(share).await;
         if self.gate.keeps_clients_out() {
             return Ok(GateDecision::Drained);
@@ -169,6 +172,10 @@ fn reply_to(decision: &GateDecision) -> Reply {
             info!("refusing a tree connect: this node is drained or unhealthy; see `holdfast status`");
             Reply::Unavailable { is_served_elsewhere: false }
         }
-        GateDecision::Undecided => Reply::Unavailable { is_served_elsewhere: false },
+        GateDecision::AtOtherSite => {
+            info!("refusing a tree connect: another site has the current copy; see `holdfast shares`");
+            Reply::Unavailable { is_served_elsewhere: true }
+        }
+        GateDecision::Moving | GateDecision::Undecided => Reply::Unavailable { is_served_elsewhere: false },
     }
 }

@@ -108,7 +108,10 @@ async fn mark_readers(opens: &LocalOpens, file: FileKey, sender: u32) -> Result<
     let readers = |state: &State| {
         let is_marked =
             |id| state.open(id).and_then(|open| open.description.file_state).is_some_and(|it| it.is_stale);
-        let known = state.opens_of_file(file).map(|open| &open.description).filter(|open| is_reader(open));
+        let known = state
+            .opens_of_file_at(opens.replica.id(), file)
+            .map(|open| &open.description)
+            .filter(|open| is_reader(open));
         let all =
             known.map(|open| (open.durable_file_id, open.lease_id())).chain(local_readers.iter().copied());
         let unmarked = all.filter(|(id, _)| !report.opens.contains(id) && !is_marked(*id));

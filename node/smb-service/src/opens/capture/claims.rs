@@ -98,7 +98,7 @@ impl Capture {
                     (other.client_guid, &other.durable_owner) == (wanted.client_guid, &wanted.durable_owner);
                 (is_of_client || other.deletes_its_file()).then_some(other.durable_file_id)
             };
-            let opens = state.opens_of_file(wanted.file);
+            let opens = state.opens_of_same_file(wanted);
             opens.filter(|open| open.description.durable_file_id != id).map(id_if_gives_way).collect()
         });
         for other in others.unwrap_or_default() {

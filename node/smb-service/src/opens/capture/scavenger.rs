@@ -32,7 +32,10 @@ pub(crate) fn ends_open_too_early(opens: &LocalOpens, request: &Request) -> Resu
         None => return Ok(false),
     };
     let kept: Vec<Open> = opens.replica.read(|state| {
-        opens_sharing(state, record).filter(|open| has_time_left(state, open)).cloned().collect()
+        opens_sharing(state, opens.replica.id(), record)
+            .filter(|open| has_time_left(state, open))
+            .cloned()
+            .collect()
     });
     for Open { description, .. } in kept {
         // Prefer the local description, because the replicated one may predate the last reclaim.

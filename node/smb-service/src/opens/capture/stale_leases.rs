@@ -27,7 +27,8 @@ pub(super) fn reply_to_store(
     share_modes: &[u8],
 ) -> Result<Reply, Refused> {
     let mut leases: BTreeSet<_> = opens.replica.read(|state| {
-        let disconnected = state.opens_of_file(file).filter(|open| open.deadline().is_some());
+        let disconnected =
+            state.opens_of_file_at(opens.replica.id(), file).filter(|open| open.deadline().is_some());
         disconnected
             .filter_map(|open| open.description.lease_id())
             .map(|id| (id.client_guid, id.key))

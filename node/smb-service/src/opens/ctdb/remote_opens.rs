@@ -90,7 +90,8 @@ fn effects(
 ) -> Result<Effects, Refused> {
     let layout = local.smbd.layout()?;
     let opens: Vec<_> = local.replica.read(|state| {
-        let opens = opens_sharing(state, record).filter(|open| open.arbiter == Arbiter::SmbCluster);
+        let opens = opens_sharing(state, local.replica.id(), record)
+            .filter(|open| open.arbiter == Arbiter::SmbCluster);
         opens.map(|open| open.description.clone()).collect()
     });
     let mut effects = Effects::default();

@@ -236,7 +236,8 @@ impl LocalOpens {
             return BTreeSet::new();
         }
         self.replica.read(|state| {
-            let orphans = opens_sharing(state, record).filter(|open| open.holder().is_none());
+            let orphans =
+                opens_sharing(state, self.replica.id(), record).filter(|open| open.holder().is_none());
             orphans.map(|open| open.description.file).collect()
         })
     }
@@ -324,7 +325,7 @@ fn claimable(state: &State, id: DurableFileId, first: &OpenDescription) -> Optio
         && description.file_state.is_some()
         && state.delete_pending(description.file).is_none()
         && !description.is_only_listed()
-        && state.opens_of_file(description.file).nth(1).is_none();
+        && state.opens_of_same_file(description).nth(1).is_none();
     is_claimable.then(|| (open.clone(), deadline.since(state.now())))
 }
 

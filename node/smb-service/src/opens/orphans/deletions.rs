@@ -330,6 +330,7 @@ impl Deletions {
             // through another share.
             let pending = state
                 .delete_pending(file)
+                .filter(|pending| state.has_current_copy(self.opens.replica.id(), &pending.share))
                 .filter(|pending| name_of(pending.path.as_bytes()) == name_of(path));
             pending.map(|_| state.is_delete_pending(file))
         });

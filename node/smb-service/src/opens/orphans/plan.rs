@@ -351,7 +351,7 @@ impl Queue {
             return;
         }
         batch.push(id);
-        for other in state.open(id).into_iter().flat_map(|open| state.opens_of_file(open.description.file)) {
+        for other in state.open(id).into_iter().flat_map(|open| state.opens_of_same_file(&open.description)) {
             let id = other.description.durable_file_id;
             batch.extend(self.take_orphan(&other.description.share, id).then_some(id));
         }

@@ -537,7 +537,13 @@ impl Reconciler {
         }
         let files: Vec<_> = self.context.replica.read(|state| {
             let files = std::iter::from_fn(|| self.current.to_clean.pop_first()).take(FILES_MAX);
-            files.filter(|file| state.opens_of_file(*file).all(|open| open.deadline().is_none())).collect()
+            files
+                .filter(|file| {
+                    state
+                        .opens_of_file_at(self.context.replica.id(), *file)
+                        .all(|open| open.deadline().is_none())
+                })
+                .collect()
         });
         let clean = move |databases: &mut LocalDatabases| {
             for error in files.into_iter().filter_map(|file| databases.remove_stale_entries(file).err()) {

@@ -11,6 +11,7 @@ use std::fmt::Debug;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use cluster::proposer::{Proposer, RequestError};
 use cluster::replica::Replica;
@@ -24,10 +25,14 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use super::{Journal, TreeConnect, TreeConnects};
+use crate::HELD_MAX;
 use crate::context::Context;
 use crate::installation::SmbdSetup;
 use crate::opens::local_opens::LocalOpens;
 use crate::opens::orphans::progress::Reconciled;
+
+/// The minimum time for which a tree connect is held before it is refused for a drain or a move.
+const REFUSAL_PAUSE: Duration = Duration::from_millis(200);
 
 /// The location of a share's files, and the share's options for this client, as reported by `smbd`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,6 +54,10 @@ pub(crate) enum GateDecision {
     ServedBy(Owner),
     /// This node is drained.
     Drained,
+    /// Another site has the current copy of the share.
+    AtOtherSite,
+    /// The share is moving.
+    Moving,
     /// The storage of the share may not be mounted yet. `smbd` has to retry.
     NotMounted,
     /// The cluster did not decide in time.
@@ -57,8 +66,8 @@ pub(crate) enum GateDecision {
 
 /// Decides through which node a client may enter a share. Each topology has its own policy.
 pub(crate) trait GatePolicy: Debug + Send + Sync {
-    /// Whether the client with this address has to wait for the fence of a dead node.
-    fn waits_for_fence(&self, state: &State, client: &str) -> bool;
+    /// Whether the client with this address, at the node `here`, has to wait for the fence of a dead node.
+    fn waits_for_fence(&self, state: &State, here: NodeId, client: &str) -> bool;
 
     /// Performs the part of [`Gate::wait_while_drained`] that depends on the topology.
     fn wait_while_drained<'a>(&'a self, gate: &'a Gate, share: &'a ShareName) -> BoxFuture<'a, ()>;
@@ -178,6 +187,28 @@ impl Gate {
         self.policy.wait_while_drained(self, share).await;
     }
 
+    /// Holds a tree connect while its share moves, for a limited time. Returns the refusal, if this node must
+    /// not serve the share then.
+    pub(crate) async fn wait_while_moving(&self, share: &ShareName) -> Option<GateDecision> {
+        self.why_not_here(share)?;
+        // A refused client reconnects at once. Also, this replica may not know yet that the share has arrived.
+        tokio::time::sleep(REFUSAL_PAUSE).await;
+        let has_arrived = async {
+            self.replica.caught_up().await;
+            self.replica.until(|state| !state.is_moving(share)).await;
+        };
+        let _ = tokio::time::timeout(HELD_MAX, has_arrived).await;
+        self.why_not_here(share)
+    }
+
+    fn why_not_here(&self, share: &ShareName) -> Option<GateDecision> {
+        self.replica.read(|state| match () {
+            () if state.is_moving(share) => Some(GateDecision::Moving),
+            () if !state.has_current_copy(self.replica.id(), share) => Some(GateDecision::AtOtherSite),
+            () => None,
+        })
+    }
+
     /// Waits until the cluster has recorded this node as attached to the storage. That record tells the
     /// cluster that the node must be fenced if it dies. If a dead node could affect this client, also waits
     /// until that node has been fenced.
@@ -187,7 +218,7 @@ impl Gate {
                 Some(own) => own.state == StorageState::Attached,
                 None => !self.context.fences_storage,
             };
-            is_attached && !self.policy.waits_for_fence(state, client)
+            is_attached && !self.policy.waits_for_fence(state, self.replica.id(), client)
         };
         self.replica.until(is_ready).await;
     }
@@ -257,10 +288,13 @@ impl Gate {
     /// Records a tree connect, before the directory of its share is known.
     pub(crate) fn admit(&self, connect: TreeConnect, share: &ShareName) -> GateDecision {
         let mut tree_connects = self.tree_connects();
-        // Check for a drain while holding the lock. Otherwise the drain could see no tree connects, and
+        // Check for a drain or a move while holding the lock. Otherwise it could see no tree connects, and
         // release the storage just as this one is added.
         if self.keeps_clients_out() {
             return GateDecision::Drained;
+        }
+        if let Some(refusal) = self.why_not_here(share) {
+            return refusal;
         }
         if let Some(Err(error)) = self.journal.as_ref().map(|journal| journal.add(connect, share)) {
             warn!(%share, %error, run_dir = %self.smbd.run_dir.display(), "refusing a tree connect: cannot record it in the run directory");

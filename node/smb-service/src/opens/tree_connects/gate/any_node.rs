@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use cluster::proposer::RequestError;
 use futures::future::{BoxFuture, ready};
-use statedb::{ShareName, State};
+use statedb::{NodeId, ShareName, State};
 
 use super::{Gate, GateDecision, GatePolicy, Root};
 
@@ -18,13 +18,13 @@ pub(crate) struct AnyNode;
 impl GatePolicy for AnyNode {
     /// Returns true if the client has to wait for a fence, which happens in two cases. Either the writes of a
     /// dead node could still overwrite newer data, or a dead node was about to delete a file for this client.
-    fn waits_for_fence(&self, state: &State, client: &str) -> bool {
+    fn waits_for_fence(&self, state: &State, here: NodeId, client: &str) -> bool {
         let deletes_for_client = |dead| {
             state
                 .deleting_opens()
                 .any(|open| open.holder() == Some(dead) && *open.description.client_address == *client)
         };
-        state.late_writers().next().is_some() || state.awaiting_fence().any(deletes_for_client)
+        state.late_writers(here).next().is_some() || state.awaiting_fence().any(deletes_for_client)
     }
 
     /// Returns at once, so that a drained node refuses the client without delay. The public address has

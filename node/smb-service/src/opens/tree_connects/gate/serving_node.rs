@@ -21,14 +21,16 @@ use cluster::proposer::RequestError;
 use cluster::replica::Replica;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex as SyncMutex;
-use statedb::{CloseReason, Directory, FileState, Outcome, Owner, Rejection, Request, ShareName, State};
+use statedb::{
+    CloseReason, Directory, FileState, NodeId, Outcome, Owner, Rejection, Request, ShareName, State,
+};
 use support::health_warning::Topic;
 use support::pending::Operation;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tracing::{debug, info, warn};
 
-use super::{Gate, GateDecision, GatePolicy, Root};
+use super::{Gate, GateDecision, GatePolicy, REFUSAL_PAUSE, Root};
 use crate::HELD_MAX;
 use crate::context::Context;
 use crate::hooks::HookEvent;
@@ -36,9 +38,6 @@ use crate::hooks::HookEvent;
 /// How much longer a client waits here for a share if a third node gets the share first. This is enough for a
 /// short-lived client of the third node, such as a monitoring probe, to leave the share again.
 const PASSING_CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// The minimum time for which a drained node holds a tree connect.
-const DRAINED_PAUSE: Duration = Duration::from_millis(200);
 
 /// How often a waiting tree connect checks whether it still has to wait for the serving node.
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -77,7 +76,7 @@ struct ShareGate {
 impl GatePolicy for ServingNode {
     /// Always returns false. A dead node remains the serving node of its shares until it has been fenced. A
     /// client that waits for the share therefore also waits for the fence.
-    fn waits_for_fence(&self, _: &State, _: &str) -> bool {
+    fn waits_for_fence(&self, _: &State, _: NodeId, _: &str) -> bool {
         false
     }
 
@@ -94,7 +93,7 @@ impl GatePolicy for ServingNode {
                 let _ = timeout(within, async {
                     // Always pause briefly. A refused client reconnects at once, and would retry in a tight
                     // loop until the address has moved.
-                    sleep(DRAINED_PAUSE).await;
+                    sleep(REFUSAL_PAUSE).await;
                     gate.replica.until(is_over).await;
                 })
                 .await;
@@ -252,7 +251,9 @@ impl ServingNode {
             match outcome {
                 Outcome::ShareServed => {
                     gate.replica.applied_through(log_id.index).await;
-                    let together = gate.replica.read(|state| state.shares_at(directories));
+                    let mut together = gate.replica.read(|state| state.shares_at(directories));
+                    gate.replica
+                        .read(|state| together.retain(|it| state.has_current_copy(gate.replica.id(), it)));
                     // Forget the disconnected opens that this node no longer holds. Another node may have
                     // served these shares in the meantime.
                     let disconnected = gate.opens.index().disconnected_in(&together);
@@ -302,6 +303,8 @@ impl ServingNode {
     ) -> Option<GateDecision> {
         let (used, owner) = match outcome {
             Outcome::Rejected(Rejection::NodeDrained(_)) => return Some(GateDecision::Drained),
+            Outcome::Rejected(Rejection::ShareMoving(_)) => return Some(GateDecision::Moving),
+            Outcome::Rejected(Rejection::ShareAtOtherSite(_)) => return Some(GateDecision::AtOtherSite),
             // Another node serves this share, or serves the same files under a different share name.
             Outcome::Rejected(Rejection::ShareServedElsewhere { share: used, owner }) => (used, owner),
             other => {
