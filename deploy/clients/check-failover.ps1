@@ -1,45 +1,90 @@
-# Checks on Windows whether an open file survives a failover. See docs/operating/clients.md.
+# Checks on Windows whether open files survive a failover. See docs/operating/clients.md. The script uses
+# nothing that Windows PowerShell 5.1 lacks.
 #
-#     powershell -ExecutionPolicy Bypass -File check-failover.ps1 DIRECTORY [SECONDS]
-param(
-    [Parameter(Mandatory = $true)] [string] $Directory,
-    [ValidateRange(1, 3600)] [int] $Seconds = 120
-)
+#     powershell -ExecutionPolicy Bypass -File check-failover.ps1 DIRECTORY
+param([Parameter(Mandatory = $true)] [string] $Directory)
 $ErrorActionPreference = 'Stop'
-$records = 0
-$pause = 0.0
 "client: $([Environment]::OSVersion.VersionString), PowerShell $($PSVersionTable.PSVersion)"
-try {
-    $name = "holdfast-check-$([DateTimeOffset]::Now.ToUnixTimeSeconds())-$PID.txt"
-    $path = Join-Path (Convert-Path -LiteralPath $Directory) $name
-    "file: $path"
-    $written = [IO.MemoryStream]::new()
-    $file = [IO.File]::Open($path, 'CreateNew', 'ReadWrite', 'Read')
-    try {
-        "Writing for $Seconds s. Switch off the serving node now."
-        $clock = [Diagnostics.Stopwatch]::StartNew()
-        while ($clock.Elapsed.TotalSeconds -lt $Seconds) {
-            $record = [Text.Encoding]::ASCII.GetBytes(("{0:d15}`n" -f $records) * 256)
-            $began = $clock.Elapsed.TotalSeconds
-            $file.Write($record, 0, $record.Length)
-            # Flush each record, so that it reaches the server instead of staying in the client's cache.
-            $file.Flush($true)
-            $pause = [Math]::Max($pause, $clock.Elapsed.TotalSeconds - $began)
-            $written.Write($record, 0, $record.Length)
-            $records++
-            Start-Sleep -Milliseconds 100
-        }
-    } finally {
-        $file.Dispose()
-    }
-    $written.Position = 0
-    $hash = (Get-FileHash -InputStream $written).Hash
-    "records: $records"
-    "longest pause: $([Math]::Round($pause, 1)) s"
-    "sha256: $($hash.ToLower())"
-    if ((Get-FileHash -LiteralPath $path).Hash -ne $hash) { throw 'the file differs from what was written' }
-    'result: no error. Now run `holdfast failovers show` and `sha256sum` on the serving node.'
-} catch {
-    "result: FAILED after $records records: $($_.Exception.Message)"
-    exit 1
+
+function Stop-Check($why) { [Console]::WriteLine("result: FAILED: $why"); exit 1 }
+# A buffer of one byte hands each write to the system at once.
+function Open-File($path, $mode, $access, $options = 'None') {
+    [IO.FileStream]::new($path, [IO.FileMode] $mode, [IO.FileAccess] $access,
+        [IO.FileShare] 'ReadWrite, Delete', 1, [IO.FileOptions] $options)
 }
+function Write-Text($file, $text) { $file.Write([Text.Encoding]::ASCII.GetBytes($text), 0, $text.Length) }
+
+# `holdfast drill` computes the code from the paths, and prints it only if the handles were reclaimed.
+$number = [long] (Get-Random -Maximum 1000000)
+$code = [string] (($number * 7919 + 13) % 1000000)
+$kinds = 'idle', 'locked', 'unflushed', 'renamed', 'twice', 'delete-on-close'
+$file = @{}
+$path = @{}
+try {
+    $root = Join-Path (Convert-Path -LiteralPath $Directory) "holdfast-check-$number"
+    $copies = [IO.Directory]::CreateDirectory((Join-Path $root 'copies')).FullName
+    foreach ($kind in $kinds) {
+        $path[$kind] = Join-Path ([IO.Directory]::CreateDirectory((Join-Path $root $kind)).FullName) 'file'
+        $options = if ($kind -eq 'delete-on-close') { 'DeleteOnClose' } else { 'None' }
+        $file[$kind] = Open-File $path[$kind] 'CreateNew' 'ReadWrite' $options
+        Write-Text $file[$kind] "before`n"
+        if ($kind -ne 'unflushed') { $file[$kind].Flush($true) }
+    }
+    $file['locked'].Lock(0, 100)
+    [IO.File]::Move($path['renamed'], $path['renamed'] + '-new')
+    $path['renamed'] += '-new'
+    $second = Open-File $path['twice'] 'Open' 'Read'
+} catch {
+    Stop-Check $_.Exception.Message
+}
+
+'The files are open. Now run `holdfast drill` on a server, and enter the code that it prints.'
+'If it prints none, press Enter.'
+$line = [IO.StreamReader]::new([Console]::OpenStandardInput()).ReadLineAsync()
+$attempts = 0
+$pause = 0.0
+$copied = [Collections.ArrayList]::new()
+while (-not $line.Wait(200)) {
+    $attempts++
+    $clock = [Diagnostics.Stopwatch]::StartNew()
+    try {
+        $copy = Open-File (Join-Path $copies $attempts) 'Create' 'Write'
+        try { Write-Text $copy ("$attempts`n" * 1000); $copy.Flush($true) } finally { $copy.Dispose() }
+        $null = $copied.Add($attempts)
+    } catch {
+        "the copy $attempts got an error: $($_.Exception.Message)"
+    }
+    $pause = [Math]::Max($pause, $clock.Elapsed.TotalSeconds)
+}
+"copies: $attempts, of which $($attempts - $copied.Count) got an error"
+"longest pause: $([Math]::Round($pause, 1)) s"
+
+$errors = [Collections.ArrayList]::new()
+function Test-Step($what, $step) {
+    try { if ((& $step) -eq $false) { throw 'the result is wrong' } }
+    catch { $null = $errors.Add("${what}: $($_.Exception.Message)") }
+}
+foreach ($kind in $kinds) {
+    Test-Step "${kind}: write" { Write-Text $file[$kind] "after`n"; $file[$kind].Flush($true) }
+}
+Test-Step 'locked: unlock' { $file['locked'].Unlock(0, 100) }
+Test-Step 'twice: read' { [IO.StreamReader]::new($second).ReadToEnd() -ceq "before`nafter`n" }
+Test-Step 'twice: close' { $second.Dispose() }
+foreach ($kind in $kinds) { Test-Step "${kind}: close" { $file[$kind].Dispose() } }
+foreach ($kind in $kinds -ne 'delete-on-close') {
+    Test-Step "${kind}: contents" { [IO.File]::ReadAllText($path[$kind]) -ceq "before`nafter`n" }
+}
+Test-Step 'delete-on-close: deletion' { -not [IO.File]::Exists($path['delete-on-close']) }
+foreach ($name in $copied) {
+    Test-Step "the copy $name" { [IO.File]::ReadAllText((Join-Path $copies $name)) -ceq ("$name`n" * 1000) }
+}
+Remove-Item -LiteralPath $root -Recurse -Force -ErrorAction SilentlyContinue
+# Some clients and versions of Samba cannot keep these two files. The drill has judged them.
+$judged = '^(twice|delete-on-close)'
+$errors | Where-Object { $_ -match $judged } | ForEach-Object { "note: $_" }
+$others = @($errors | Where-Object { $_ -notmatch $judged })
+if ($others.Count -gt 0) { Stop-Check ($others -join '; ') }
+if ("$($line.Result)".Trim() -ne $code) {
+    Stop-Check 'the server has not confirmed a failover in which the handles were reclaimed'
+}
+'result: passed'

@@ -1,14 +1,14 @@
 # This file runs three nodes on one machine so that you can try Holdfast. See docs/tutorial.md. The
-# secret and the password below are public, so the ports are bound to localhost only.
+# secret and the password in ./passwords are public, so the ports are bound to localhost only.
 name: holdfast
 
 x-environment: &environment
   HOLDFAST_PEERS: files1,files2,files3
   HOLDFAST_SECRET: ${HOLDFAST_SECRET:-a-public-secret-only-for-the-tutorial}
+  HOLDFAST_PASSWORDS: /etc/holdfast-passwords
   HOLDFAST_PREPARE: |
     set -e
     id alice >/dev/null 2>&1 || useradd --uid 1000 alice
-    printf 'tutorial\ntutorial\n' | smbpasswd -s -a alice
     chown alice /srv/projects
 
 x-node: &node
@@ -26,12 +26,20 @@ services:
     <<: *node
     hostname: files1
     ports: ["127.0.0.1:4451:445"]
-    volumes: [files1:/var/lib/holdfast, projects:/srv/projects, "./smb.conf:/etc/samba/smb.conf:ro,z"]
+    volumes:
+      - files1:/var/lib/holdfast
+      - projects:/srv/projects
+      - ./smb.conf:/etc/samba/smb.conf:ro,z
+      - ./passwords:/etc/holdfast-passwords:ro,z
   files2:
     <<: *node
     hostname: files2
     ports: ["127.0.0.1:4452:445"]
-    volumes: [files2:/var/lib/holdfast, projects:/srv/projects, "./smb.conf:/etc/samba/smb.conf:ro,z"]
+    volumes:
+      - files2:/var/lib/holdfast
+      - projects:/srv/projects
+      - ./smb.conf:/etc/samba/smb.conf:ro,z
+      - ./passwords:/etc/holdfast-passwords:ro,z
   files3:
     <<: *node
     hostname: files3
@@ -39,7 +47,11 @@ services:
       <<: *environment
       HOLDFAST_UI: 0.0.0.0:8400
     ports: ["127.0.0.1:4453:445", "127.0.0.1:8400:8400"]
-    volumes: [files3:/var/lib/holdfast, projects:/srv/projects, "./smb.conf:/etc/samba/smb.conf:ro,z"]
+    volumes:
+      - files3:/var/lib/holdfast
+      - projects:/srv/projects
+      - ./smb.conf:/etc/samba/smb.conf:ro,z
+      - ./passwords:/etc/holdfast-passwords:ro,z
 
 volumes:
   files1:

@@ -21,8 +21,19 @@ existingSecret: ""
 
 # The users and their Unix ids, such as `alice: 1000`. Every user belongs to the group `users` (100).
 users: {}
-# The name of a Secret that maps each user name to a password. It is required if you set `users`.
+# The name of a Secret that maps each user name to a password. It is required if you set `users`. A password
+# is applied whenever it changes in the Secret, and at no other time.
 passwordSecret: ""
+
+# An Active Directory domain to join. The pods must be able to resolve its names.
+domain:
+  # Such as `example.test`.
+  realm: ""
+  # Such as `EXAMPLE`.
+  workgroup: ""
+  # The name of a Secret whose keys `username` and `password` name an account that may join machines. You can
+  # delete it once the pods are ready.
+  joinSecret: ""
 
 # The shares and their smb.conf options, such as `projects: {}`. Shares are writable by default. If a share
 # has no `path`, the chart creates a directory for it on `storage.claim`, in which all users can create files.
@@ -88,7 +99,7 @@ capabilities:
   # Holdfast raises its priority, so that busy processes cannot delay the renewal of the service lease.
   - SYS_NICE
 
-# Additional environment variables, such as `HOLDFAST_DAEMONS: smbd,winbindd`. They are described in
+# Additional environment variables, such as `HOLDFAST_LOG: debug`. They are described in
 # docs/operating/entry-point.md.
 env: {}
 extraVolumes: []

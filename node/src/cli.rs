@@ -8,6 +8,7 @@ mod activation;
 mod addresses;
 mod archive;
 mod backup;
+mod client_check;
 mod close_reasons;
 mod config;
 pub mod connect;
@@ -24,6 +25,7 @@ mod handles;
 mod in_container;
 mod init;
 mod join;
+mod last_exit;
 mod leader;
 mod local_shares;
 mod machine;
@@ -52,7 +54,7 @@ use std::time::{Duration, Instant};
 use std::{env, io, thread};
 
 use anyhow::Context;
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use daemon::telemetry;
 use statedb::ClusterVersion;
@@ -109,11 +111,11 @@ enum Verb {
     /// followed by the nodes, shares and warnings.
     Status(status::Status),
     /// Tests a failover by moving a node's clients away and back, and reports what happened to each handle.
-    Drill(nodes::OneNode),
+    Drill(drill::Arguments),
     /// Lists, drains and removes nodes. The list shows each node's health and replication lag.
     #[command(visible_alias = "node")]
     Nodes(nodes::Nodes),
-    /// Lists the shares and the nodes that serve them, or excludes shares from protection.
+    /// Lists the shares and the nodes that serve them, moves shares, or excludes them from protection.
     Shares(shares::Shares),
     /// Lists, inspects and closes the file handles that the cluster protects.
     Handles(Box<handles::Handles>),
@@ -136,7 +138,7 @@ enum Verb {
     /// Imports and exports the persistent databases that the nodes share through clusterd.
     #[command(subcommand)]
     Databases(databases::Databases),
-    /// Checks or shows the configuration of this node.
+    /// Shows the configuration of this node.
     #[command(subcommand)]
     Config(config::Config),
     /// Transfers the leadership of the cluster.
@@ -145,13 +147,13 @@ enum Verb {
     /// Forces this node to serve alone after a majority of the nodes is lost, or restores normal operation.
     #[command(subcommand)]
     Quorum(quorum::Quorum),
-    /// Checks this node's Samba installation, or lists the supported Samba versions.
+    /// Lists the supported Samba versions.
     #[command(subcommand)]
     Samba(samba_check::Samba),
     /// Issues, renews and revokes the certificates of nodes and operators.
     #[command(subcommand)]
     Pki(pki::Pki),
-    /// Runs all checks on this node, and suggests which command to run next.
+    /// Checks this node's configuration, its Samba and the cluster. Works even if the sidecar is down.
     Doctor(doctor::Doctor),
     /// Reports through its exit code whether clients should be sent to this node. This check is intended for
     /// Pacemaker and keepalived.
@@ -174,6 +176,15 @@ enum Verb {
     },
 }
 
+/// The subcommands by task, as the help lists them.
+const GROUPS: &[(&str, &[&str])] = &[
+    ("Set up", &["init", "join", "token", "addresses", "dfs"]),
+    ("Look", &["status", "handles", "failovers", "events", "ui"]),
+    ("Maintain", &["nodes", "shares", "drill", "settings", "config", "backup", "pki", "leader"]),
+    ("Repair", &["doctor", "quorum", "restore", "databases", "samba", "report"]),
+    ("For services and packages", &["run", "clusterd", "container", "ready", "completions", "man"]),
+];
+
 /// The exit code when something needs attention.
 const NEEDS_ATTENTION: u8 = 3;
 
@@ -187,18 +198,38 @@ const FAILS_AFTER: Duration = Duration::from_secs(1);
 /// The definition of the command line.
 #[must_use]
 pub fn command() -> clap::Command {
-    Cli::command()
+    let command = Cli::command();
+    // clap lists all subcommands under one heading.
+    let list = |(heading, names): &(&str, &[&str])| {
+        let listed = names.iter().filter_map(|name| command.find_subcommand(name)).cloned();
+        let group =
+            clap::Command::new("").subcommands((0..).zip(listed).map(|(place, it)| it.display_order(place)));
+        let mut group =
+            group.disable_help_subcommand(true).max_term_width(100).help_template("{subcommands}");
+        format!("{heading}:\n{}\n", group.render_help())
+    };
+    let groups = String::from_iter(GROUPS.iter().map(list));
+    command.help_template(format!(
+        "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{groups}Options:\n{{options}}{{after-help}}"
+    ))
 }
 
 /// Runs the command line of this process. `newest_version` is the newest cluster version that its sidecar
 /// supports.
 #[must_use]
 pub fn main(newest_version: ClusterVersion) -> ExitCode {
-    let result = match Cli::parse().verb {
+    let result = match Cli::from_arg_matches(&command().get_matches())
+        .unwrap_or_else(|error| error.exit())
+        .verb
+    {
         Verb::Init(init) => init::run(init),
         Verb::Join(join) => join::run(&join),
         Verb::Token(token) => token::run(&token),
-        Verb::Run { config } => return run(&config, |config| daemon::run(config, newest_version)),
+        Verb::Run { config } => {
+            return run(&config, |config| {
+                last_exit::noted(&config.node.operator_socket.clone(), || daemon::run(config, newest_version))
+            });
+        }
         Verb::Clusterd { config } => return run(&config, |config| daemon::run_clusterd(&config)),
         Verb::Container => container::run(),
         Verb::Addresses(addresses) => addresses::run(&addresses),
@@ -276,5 +307,13 @@ mod tests {
     #[test]
     fn the_definition_of_the_command_line_is_sound() {
         command().debug_assert();
+    }
+
+    #[test]
+    fn the_help_lists_each_command_once() {
+        let help = command().render_help().to_string();
+        for verb in command().get_subcommands().map(clap::Command::get_name) {
+            assert_eq!(help.matches(&format!("\n  {verb} ")).count(), 1, "{verb} in:\n{help}");
+        }
     }
 }

@@ -41,6 +41,10 @@ fn action() -> impl Strategy<Value = Action> {
     ]
 }
 
+fn directories() -> BTreeSet<statedb::Directory> {
+    [statedb::Directory::new("/srv/data")].into()
+}
+
 struct Model {
     cluster: OneServer,
     share: ShareName,
@@ -84,7 +88,16 @@ impl Model {
                 let from = (1..=3).map(NodeId).find(is_source).map(|node| self.owner(node));
                 let is_copy = kind != JobKind::Disaster && !state.has_current_copy(to, &share);
                 let (to, addresses) = (self.owner(to), [].into());
-                let order = JobOrder { kind, from, to, addresses, pins: true, force: true, overwrite };
+                let order = JobOrder {
+                    kind,
+                    from,
+                    to,
+                    addresses,
+                    directories: directories(),
+                    pins: true,
+                    force: true,
+                    overwrite,
+                };
                 if self.change(PlacementChange::Begin { share, order }) == Outcome::Updated
                     && overwrite
                     && is_copy
@@ -102,9 +115,16 @@ impl Model {
             (Action::EndStep { .. } | Action::Cancel, None) => {}
             (Action::Write(node), _) => {
                 let owner = self.owner(node);
-                if serving == Some(owner)
-                    || self.ask(owner, Request::ServeShare(share)) == Outcome::ShareServed
-                {
+                // Another name for the same files gives no way into a delayed copy.
+                if state.placement(&share).is_some() && !state.has_current_copy(node, &share) {
+                    let renamed = Request::ServeShareAt {
+                        share: ShareName::new("renamed"),
+                        directories: directories(),
+                    };
+                    assert_ne!(self.ask(owner, renamed), Outcome::ShareServed);
+                }
+                let request = Request::ServeShare(share);
+                if serving == Some(owner) || self.ask(owner, request) == Outcome::ShareServed {
                     self.copies.entry(self.cluster.state.site_of(node)).or_default().insert(number);
                     self.acknowledged.insert(number);
                 }

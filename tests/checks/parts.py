@@ -151,7 +151,7 @@ def release_tests():
     yield "real-programs", [real_programs("--rounds 3")]
     yield "packages-and-kubernetes", [
         Command("tests/packages/run", ("^packages: ok",)),
-        containers("kubernetes-local:death"),
+        containers("kubernetes-local:death,accounts,domain"),
     ]
 
 

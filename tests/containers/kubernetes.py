@@ -11,10 +11,11 @@ from pathlib import Path
 from urllib.request import Request, urlopen
 
 from support import HOST, LOGS, Clients, blocklist, busiest, daemon, entry_point, from_guide, load_image
-from support import assert_shown, partition, say, sh, start_ceph, until, until_green
+from support import assert_shown, partition, read_guide, say, sh, start_ceph, until, until_green
 
 GUIDE = "operating/kubernetes.md"
 HOLDFAST = "kubectl exec files-0 -- holdfast"
+CONTROLLER = "10.55.0.253"
 VERSION = tomllib.loads(Path("/sources/Cargo.toml").read_text())["workspace"]["package"]["version"]
 
 
@@ -62,17 +63,20 @@ def serve_names():
     """Takes the place of CoreDNS, which Debian and conda-forge lack."""
     hosts = Path("/run/pod-names")
     hosts.touch()
-    dnsmasq = daemon("dns", f"dnsmasq --keep-in-foreground --no-resolv --local=/#/ --addn-hosts={hosts}")
+    options = f"--addn-hosts={hosts} --server=/example.test/{CONTROLLER}"
+    names = {}
+    dnsmasq = daemon("dns", f"dnsmasq --keep-in-foreground --no-resolv --local=/#/ {options}")
     for endpoints in watch("endpoints"):
-        if endpoints["metadata"]["name"] == "files-peers":
+        if (name := endpoints["metadata"]["name"]).endswith("-peers"):
             pods = [pod for subset in endpoints.get("subsets", []) for pod in subset.get("addresses", [])]
-            domain = "files-peers.default.svc.cluster.local"
-            hosts.write_text("".join(f"{pod['ip']} {pod['hostname']}.{domain}\n" for pod in pods))
+            domain = f"{name}.default.svc.cluster.local"
+            names[name] = "".join(f"{pod['ip']} {pod['hostname']}.{domain}\n" for pod in pods)
+            hosts.write_text("".join(names.values()))
             dnsmasq.send_signal(signal.SIGHUP)
 
 
 class Kubernetes:
-    STEPS = ["death", "crash", "rollout", "scale", "partition", "deletion", "own_image"]
+    STEPS = ["death", "accounts", "crash", "rollout", "scale", "partition", "deletion", "own_image", "domain"]
 
     def __init__(self, storage):
         self.storage = storage
@@ -98,7 +102,7 @@ class Kubernetes:
         for task in [serve_names, self.watch_pods]:
             threading.Thread(target=task, daemon=True).start()
         say("Kubernetes is up")
-        for number in range(10):
+        for number in range(14):
             create_volume(f"state-{number}", "ReadWriteOnce")
         if self.storage == "local":
             create_volume("data", "ReadWriteMany")
@@ -139,6 +143,70 @@ class Kubernetes:
         assert get(pod, ".status.podIP") != address
         if self.storage == "cephfs":
             assert any(entry.startswith(f"{address}:") for entry in blocklist()), "the pod was not fenced"
+
+    def accounts(self):
+        """A password is applied when its Secret changes, and at no other time."""
+
+        def logs_on(credentials):
+            try:
+                return bool(sh(f"smbclient //{self.service}/projects --user {credentials} --command ls"))
+            except AssertionError as error:
+                assert re.search("LOGON_FAILURE|ACCOUNT_DISABLED", str(error)), error
+                return False
+
+        def set_secret(**passwords):
+            sh(f"kubectl patch secret passwords --patch '{json.dumps({'stringData': passwords})}'")
+            # The kubelet updates the files at once if a pod changes.
+            sh(f"kubectl annotate pods --all --overwrite changed={os.urandom(4).hex()}")
+
+        set_secret(bob="first", carol="first")
+        sh("helm upgrade files deploy/kubernetes --reuse-values --set users.bob=1001,users.carol=1002")
+        self.settle()
+        assert logs_on("bob%first") and logs_on("carol%first")
+        sh("kubectl exec --stdin files-0 -- smbpasswd -s bob", stdin="own\nown\n")
+        sh("kubectl exec files-0 -- smbpasswd -d carol")
+        replace_pods("files-1")
+        self.settle()
+        assert logs_on("bob%own") and not logs_on("bob%first") and not logs_on("carol%first")
+        set_secret(bob="second", carol="second")
+        until("the new password", lambda: logs_on("bob%second"))
+        assert not logs_on("carol%second")
+        sh("kubectl exec files-0 -- smbpasswd -e carol")
+        until("the password of the enabled account", lambda: logs_on("carol%second"))
+        say("accounts are kept, and follow their Secret")
+
+    def domain(self):
+        """A second release joins a domain, whose user sets a Windows ACL."""
+        controller, password = CONTROLLER, "Passw0rd-of-the-test"
+        sh(f"""ip netns add dc
+               ip link add dc master lan up type veth peer name eth0 netns dc
+               ip -n dc link set lo up; ip -n dc link set eth0 up
+               ip -n dc address add {controller}/24 dev eth0
+               ip netns exec dc samba-tool domain provision --targetdir /run/dc --realm EXAMPLE.TEST \\
+                   --domain EXAMPLE --host-name dc --host-ip {controller} --adminpass {password} \\
+                   --configfile /dev/null --option 'vfs objects = dfs_samba4 acl_xattr xattr_tdb'
+               samba-tool user create dora {password} --configfile /run/dc/etc/smb.conf""")
+        daemon("dc", "ip netns exec dc samba --foreground --debug-stdout --configfile /run/dc/etc/smb.conf")
+        sh(command("kubectl create secret generic join").replace("PASSWORD", password))
+        values = "domain.realm=example.test,domain.workgroup=EXAMPLE,domain.joinSecret=join"
+        assert values in read_guide(GUIDE)
+        sh("mkdir -m 777 /srv/data/members")
+        share = "shares.projects.path=/srv/data/members,'shares.projects.vfs objects=acl_xattr'"
+        sh(f"{self.install.replace('files', 'member', 1)},{values},{share}")
+        holdfast = "kubectl exec member-0 -- holdfast"
+        sh("kubectl rollout status statefulset member")
+        until_green(holdfast)
+        sh("kubectl delete secret join")
+        replace_pods("member-0")
+        until_green(holdfast)
+        dora = f"--user 'EXAMPLE/dora%{password}'"
+        shares = [f"//{get(f'pod member-{number}', '.status.podIP')}/projects" for number in range(3)]
+        sh(f"smbclient {shares[0]} {dora} --command 'put /etc/hostname plan'")
+        sh(f"smbcacls {shares[1]} plan {dora} --add ACL:S-1-5-32-546:DENIED/0x0/0x40000")
+        acl = sh(f"smbcacls {shares[2]} plan {dora} --numeric")
+        assert "ACL:S-1-5-32-546:1/0x0/0x00040000" in acl, acl
+        sh("helm uninstall member")
+        say("all pods are members of the domain, and keep Windows ACLs")
 
     def crash(self):
         """The container comes back in the same pod, with its old /run."""

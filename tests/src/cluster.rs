@@ -802,11 +802,11 @@ impl Cluster {
         command
     }
 
-    /// Runs `holdfast samba check` on a node, and returns its JSON output. Returns `None` if the command
+    /// Runs `holdfast doctor` on a node, and returns its JSON output. Returns `None` if the command
     /// produces no valid JSON.
     pub fn samba_check(&self, node: usize) -> Option<serde_json::Value> {
         let shim = crate::shim().ok()?;
-        let mut command = self.holdfast(node, &["samba", "check", "--output", "json"]);
+        let mut command = self.holdfast(node, &["doctor", "--output", "json"]);
         let checked = command.arg("--shim").arg(shim).output().ok()?;
         serde_json::from_slice(&checked.stdout).ok()
     }

@@ -278,8 +278,15 @@ fn run_adapted(machine: &Machine, command: &str, machines: &[Machine]) -> String
         // Add options to `apt`, because nobody can answer its prompts and there is no network from which to
         // fetch recommended packages.
         ["apt", "install", ..] => machine.run(&format!("{command} --yes --no-install-recommends")),
-        // The machines share their processors with other tests, so they need long timeouts.
-        ["holdfast", "init", ..] => machine.keep_tokens(&format!("{command} --profile vm")),
+        // The machines share their processors with other tests, so they need long timeouts. Their storage is
+        // a directory of the host, whose kernel orders all writes.
+        ["holdfast", "init", ..] => {
+            let command = command.replace("--storage KIND", "");
+            let storage = if command.contains("--storage") { "" } else { "--storage self-fencing" };
+            machine.keep_tokens(&format!("{command} --profile vm {storage}"))
+        }
+        // Its exit code is that of the cluster, which a guide may not have finished yet.
+        ["holdfast", "doctor"] => machine.run("holdfast doctor || test $? != 3"),
         ["holdfast", "token", "create", ..] => machine.keep_tokens(command),
         ["holdfast", "join", placeholder, ..] => {
             let mut command = command.replace(placeholder, &format!("$(cat {placeholder})"));

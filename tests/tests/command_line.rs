@@ -200,8 +200,7 @@ async fn every_command_answers_its_question() {
     assert_says(&printed(&set, 0), &["locks_max"]);
     assert_eq!(operator.ask_json(&cluster, 0, "settings show", &[])[0]["settings"]["locks_max"], 77);
     let config = cluster.config_file(0).to_str().expect("UTF-8").to_owned();
-    assert_says(&printed(&operator.run("config check", &[&config]), 0), &["is valid: node 1 of 3"]);
-    assert_eq!(operator.run("config check", &["/nonexistent"]).status.code(), Some(1));
+    assert_says(&printed(&operator.run("doctor", &["--config", "/nonexistent"]), 3), &["PROBLEM"]);
     let shown = operator.json("config show", &["--config", &config]);
     let locks_max =
         shown.iter().find(|value| value["name"] == "cluster.limits.locks_max").expect("it is shown");
@@ -302,9 +301,6 @@ async fn every_command_answers_its_question() {
     assert_says(&printed(&operator.run("samba versions", &[]), 0), &["4.17\n4.19\n"]);
     assert_eq!(operator.json("samba versions", &[])[0]["versions"][0], "4.17");
 
-    // `samba check` must fail here, because the node's configuration has no `[samba]` section.
-    let unchecked = operator.run("samba check", &["--config", &config]);
-    assert_says(&text(&unchecked.stderr), &["has no [samba]"]);
     cluster.wait_for_protection(0).await.unwrap();
     let doctor = &operator.json("doctor", &["--config", &config])[0];
     // Ignore findings about the cluster, because a busy test machine can cause a warning about a slow disk.

@@ -26,7 +26,7 @@ fn the_guides_lead_from_the_package_to_a_protected_file_and_back() {
 
 /// The servers start without any preparation for a cluster. Their names differ, and the user account exists
 /// only on the first.
-#[test(Samba, Networks, Systemd, Ci, Alone)]
+#[test(Samba, Smbclient, Networks, Systemd, Ci, Alone)]
 fn three_commands_lead_from_plain_samba_to_a_green_status_with_a_public_address() {
     in_own_network(async {
         let site = SambaSite::new(samba()).unwrap();
@@ -35,12 +35,18 @@ fn three_commands_lead_from_plain_samba_to_a_green_status_with_a_public_address(
         machines[0].serve(&site, "");
         machines[1].configure_samba(&site, "netbios name = FILES2");
         machines[1].run("systemctl restart smbd");
-        let guide = steps("all-active.md", "Set up");
+        let guide = steps("pair.md", "Set up");
         let (installation, setup) = guide.split_first().unwrap();
         follow(installation, &machines);
 
-        let refusal = machines[0].run("! holdfast init --topology all-active 2>&1");
-        for expected in ["posix locking = no", "byte-range locks", "--restart-samba --write-smb-conf"] {
+        assert!(machines[0].run("! holdfast init 2>&1").contains("Give --storage"));
+        let refusal = machines[0].run("! holdfast init --storage self-fencing 2>&1");
+        for expected in [
+            "is active-passive",
+            "posix locking = no",
+            "byte-range locks",
+            "--restart-samba --write-smb-conf",
+        ] {
             assert!(refusal.contains(expected), "{refusal}");
         }
         machines[0].run("test ! -e /etc/holdfast/holdfast.toml && ! grep clustering /etc/samba/smb.conf");
@@ -57,6 +63,19 @@ fn three_commands_lead_from_plain_samba_to_a_green_status_with_a_public_address(
         machines[0].run("! grep -F 192.0.2.10 /etc/holdfast/*.toml");
         machines[2].run("test ! -e /etc/holdfast/clusterd.key && ! systemctl is-active holdfast-clusterd");
 
+        steps("operating.md", "Add a user").iter().for_each(|step| follow(step, &machines));
+        machines[1].run("(echo secret; echo secret) | smbpasswd -s -a bob");
+        for mut step in steps("operating.md", "Add a share") {
+            step.block =
+                step.block.replace("/srv/data/plans", make_dir(&site.dir().join("plans")).to_str().unwrap());
+            follow(&step, &machines);
+        }
+        wait::blocking_until!(
+            machines[2].run("holdfast shares | grep plans || true").contains(" protected"),
+            "the share"
+        );
+        machines[2].run("smbclient //192.0.2.10/plans --user bob%secret --command 'put /etc/hosts plan'");
+
         let client = Client::new(site.credentials());
         let (_session, share) = connect(&client, "192.0.2.10").await;
         let open = open_durable(&share, "report").await;
@@ -64,6 +83,39 @@ fn three_commands_lead_from_plain_samba_to_a_green_status_with_a_public_address(
         machines[serving.unwrap()].cut_power();
         let (_session, share) = connect(&client, "192.0.2.10").await;
         reclaim(&share, &open).await.unwrap();
+    });
+}
+
+#[test(Samba, Networks, Systemd, Long, Alone)]
+fn one_page_leads_from_plain_samba_to_a_cluster_whose_samba_is_then_updated() {
+    in_own_network(async {
+        let site = SambaSite::new(samba()).unwrap();
+        package(site.dir());
+        let names = [MACHINES[0], MACHINES[1], ("files3", MACHINES[2].1)];
+        let mut machines = names.map(|machine| Machine::boot_connected(machine, site.dir()));
+        machines[0].serve(&site, "");
+        machines[1..].iter().for_each(|machine| machine.configure_samba(&site, ""));
+        steps("cluster.md", "Set up").iter().for_each(|step| follow(step, &machines));
+        let client = Client::new(site.credentials());
+        let (_session, share) = connect(&client, "192.0.2.10").await;
+        let open = open_durable(&share, "report").await;
+        let serving = machines.iter().position(|machine| machine.run("ip address").contains(" 192.0.2.10/"));
+        assert_eq!(serving, Some(0));
+
+        machines.iter().for_each(|machine| _ = machine.run("systemctl disable nmbd samba-ad-dc"));
+        let mut open = open;
+        for (number, mut step) in steps("upgrade.md", "With clusterd").into_iter().enumerate() {
+            step.text = step.text.replace("`files2`", "`files2` and `files3`");
+            follow(&step, &machines);
+            if number == 2 {
+                open = reclaim(&connect(&client, "192.0.2.10").await.1, &open).await.unwrap();
+            }
+        }
+        machines.iter().for_each(Machine::until_healthy);
+
+        let serving = machines.iter().position(|machine| machine.run("ip address").contains(" 192.0.2.10/"));
+        machines[serving.unwrap()].cut_power();
+        reclaim(&connect(&client, "192.0.2.10").await.1, &open).await.unwrap();
     });
 }
 
@@ -75,10 +127,7 @@ fn a_pair_keeps_its_accounts_when_holdfast_is_switched_off() {
         package(site.dir());
         let machines = MACHINES.map(|machine| Machine::boot_connected(machine, site.dir()));
         machines[..2].iter().for_each(|machine| machine.serve(&site, ""));
-        for mut step in steps("all-active.md", "Set up") {
-            step.block = step.block.replace("all-active", "active-passive");
-            follow(&step, &machines);
-        }
+        steps("pair.md", "Set up").iter().for_each(|step| follow(step, &machines));
         let credentials = Credentials { password: "changed".to_owned(), ..site.credentials() };
         machines[1].run(&format!("(echo changed; echo changed) | smbpasswd -s {}", credentials.user));
 
@@ -86,7 +135,15 @@ fn a_pair_keeps_its_accounts_when_holdfast_is_switched_off() {
             steps("switch-off.md", section).iter().for_each(|step| follow(step, &machines));
         }
         assert_plain_samba_serves(&machines, credentials).await;
-        machines[1].run("dpkg --remove holdfast");
+        let said = machines[1].run("dpkg --purge holdfast 2>&1");
+        assert!(said.contains("posix locking = no") && said.contains("/var/backups/holdfast."), "{said}");
+
+        // Nothing that is left hinders a new cluster, and its storage can be corrected.
+        machines[1].run("dpkg --install *.deb");
+        for kind in ["drbd", "self-fencing"] {
+            machines[1].run(&format!("holdfast init --storage {kind} --write-smb-conf --no-start"));
+        }
+        assert_eq!(machines[1].run("grep ^kind /etc/holdfast/holdfast.toml"), "kind = \"self-fencing\"\n");
     });
 }
 
@@ -276,7 +333,7 @@ async fn open_and_drain(
 
     let sites = steps("dfs.md", "Sites");
     follow(&sites[0], machines);
-    let load = namespace.iter().find(|step| step.block.contains("config check")).unwrap();
+    let load = namespace.iter().find(|step| step.block.contains("holdfast doctor")).unwrap();
     follow(load, machines);
     let explained = files1.run(&sites[1].block);
     assert!(explained.contains("site hamburg") && explained.contains("nearest: files2"), "{explained}");
@@ -380,7 +437,7 @@ async fn install_and_use(samba: SambaTools) {
     files2.run("dpkg --install *.deb");
     assert_eq!(pids(), before);
     // The running smbd still counts as protected, although the upgrade has replaced its library file.
-    files2.run("holdfast samba check");
+    files2.run("holdfast doctor | grep 'ok *running smbd'");
 
     // Without Holdfast, smbd works as before.
     files2.run(&steps("nodes.md", "Uninstall")[0].block);

@@ -157,8 +157,9 @@ fn an_expired_revoked_or_misused_token_and_a_false_cluster_are_refused() {
     let with_old_data = Host::new("old");
     make_dir(&with_old_data.path("data_dir/log"));
     with_old_data.assert_refused(&token, "From 0.3.0 or earlier");
-    let impostor = Host { address: first.address.clone(), ..Host::new("first") };
-    impostor.assert_refused(&token, "belongs to node 1");
+    let impostor = Host::new("first");
+    let refusal = impostor.run(&format!("join {token} --name first --address 192.0.2.77")).unwrap_err();
+    assert!(refusal.contains("node 1 has this name"), "{refusal}");
     let other = Host::founder("");
     let redirected = Token { address: other.address.clone(), ..token.clone() };
     new.assert_refused(&redirected, "has not proved that it is the cluster of this token");
@@ -230,7 +231,8 @@ async fn no_damaged_request_gets_a_voter_the_key_or_stops_the_sidecar() {
     };
     join::ask(&token, &(&request).into()).await.unwrap().0.expect_err("it asks for the key");
     let preview = Request { is_preview: true, ..request.clone() };
-    join::ask(&token, &(&preview).into()).await.unwrap().0.expect_err("it asks for the accounts");
+    let grant = join::ask(&token, &(&preview).into()).await.unwrap().0.unwrap();
+    assert_eq!((grant.key.len(), grant.preview.unwrap().encoded_len()), (0, 0), "it has got the accounts");
     request.applicant = Some(applicant);
     let sound = JoinRequest::from(&request).encode_to_vec();
     let mut granted = 0;
@@ -287,6 +289,38 @@ async fn a_replayed_request_gets_nothing_new() {
         assert!(refusal.contains(why), "{refusal}");
     }
     assert_eq!(first.documents("nodes list").len(), 3);
+}
+
+#[test]
+fn a_closed_port_a_taken_port_and_a_clone_are_refused_before_anything_is_changed() {
+    let first = Host::founder("");
+    let token = first.token("voter");
+    let mut new = Host::new("new");
+    let rival = std::net::TcpListener::bind(&new.address).unwrap();
+    new.assert_refused(&token, "another program listens");
+    drop(rival);
+    // The sidecar would listen elsewhere, so that nothing answers at its address.
+    let text = configuration(new.dir.path());
+    fs::write(new.path("holdfast.toml"), format!("{text}listen = '{}'\n", net::free_endpoint())).unwrap();
+    new.assert_refused(&token, "open that port");
+    fs::write(new.path("holdfast.toml"), text).unwrap();
+    new.join(&token).unwrap();
+
+    // The clone has the files of a node whose address is elsewhere.
+    replace_in(&new.path("node.toml"), &new.address, "192.0.2.77:7400");
+    new.address = net::free_endpoint().to_string();
+    assert!(new.join(&first.token("voter")).unwrap_err().contains("If it is a clone"));
+}
+
+#[test]
+fn the_status_says_why_the_sidecar_does_not_run() {
+    let mut first = Host::founder("");
+    first.kill();
+    assert!(first.run("status").unwrap_err().contains("was killed"));
+    let _rival = std::net::TcpListener::bind(&first.address).unwrap();
+    first.run("run").unwrap_err();
+    let status = first.run("status").unwrap_err();
+    assert!(status.contains("exited with this error") && status.contains(&first.address), "{status}");
 }
 
 #[test]

@@ -153,8 +153,8 @@ fn accepted_keys(section: &str) -> Vec<String> {
     let file = directory.path().join("holdfast.toml");
     fs::write(&file, format!("[{section}]\nno_such_key = 1\n")).unwrap();
     let output =
-        Command::new(PROGRAM).env(RUN_AS, RUN_AS_HOLDFAST).args(["config", "check"]).arg(file).output();
-    let error = String::from_utf8(output.unwrap().stderr).unwrap();
+        Command::new(PROGRAM).env(RUN_AS, RUN_AS_HOLDFAST).args(["doctor", "--config"]).arg(file).output();
+    let error = String::from_utf8(output.unwrap().stdout).unwrap();
     let (_, keys) = error.lines().find_map(|line| line.split_once(", expected ")).expect(&error);
     keys.split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }

@@ -461,7 +461,7 @@ fn commands_of_documents_exist() {
         "X=1 cargo test --test coffee",
         "cargo test --test command_line",
         "holdfast coffee",
-        "holdfast samba check --coffee",
+        "holdfast doctor --coffee",
     ] {
         assert!(wrong_command(wrong).is_some(), "{wrong}");
     }

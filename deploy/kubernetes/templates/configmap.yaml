@@ -15,9 +15,20 @@ data:
     kernel share modes = no
     # With multichannel, Samba would announce the pods' internal addresses, which clients cannot reach.
     server multi channel support = no
+    # Only a process with CAP_SYS_ADMIN could write the usual attribute of the module acl_xattr.
+    acl_xattr:security_acl_name = user.NTACL
     smb ports = 445
     load printers = no
     disable spoolss = yes
+    {{- with .Values.domain }}
+    {{- if .realm }}
+    security = ads
+    realm = {{ upper .realm }}
+    workgroup = {{ required "set domain.workgroup to the short name of the domain" .workgroup }}
+    idmap config * : backend = autorid
+    idmap config * : range = 1000000-99999999
+    {{- end }}
+    {{- end }}
     {{- range $option, $value := .Values.globalOptions }}
     {{ $option }} = {{ $value }}
     {{- end }}
@@ -37,12 +48,19 @@ data:
     set -e
     {{- range $user, $id := .Values.users }}
     [ "$(id -u {{ $user }} 2>/dev/null)" = {{ int $id }} ] || useradd -M -u {{ int $id }} -g 100 {{ $user }}
-    password=$(cat /etc/holdfast-passwords/{{ $user }})
-    printf '%s\n' "$password" "$password" | smbpasswd -s -a {{ $user }}
+    {{- end }}
+    {{- if .Values.domain.realm }}
+    grep -q '^passwd:.*winbind' /etc/nsswitch.conf || sed -i -E 's/^(passwd|group):.*/& winbind/' /etc/nsswitch.conf
+    # The pods share one machine account. The first pod creates it, and the others wait for that.
+    if ! net primarytrust dumpinfo >/dev/null 2>&1; then
+        [ "$POD" = {{ .Release.Name }}-0 ] || { echo "waiting for the first pod to join the domain"; exit 1; }
+        cd /etc/holdfast-domain
+        PASSWD=$(cat password) net ads join --no-dns-updates --user "$(cat username)"
+    fi
     {{- end }}
     {{- range $share, $options := .Values.shares }}
     {{- if not $options.path }}
-    [ -d '/srv/data/{{ $share }}' ] || install -d -g 100 -m 2770 '/srv/data/{{ $share }}'
+    [ -d '/srv/data/{{ $share }}' ] || install -d -g 100 -m {{ if $.Values.domain.realm }}1777{{ else }}2770{{ end }} '/srv/data/{{ $share }}'
     {{- end }}
     {{- end }}
     {{- .Values.prepare | nindent 4 }}

@@ -91,6 +91,12 @@ spec:
               value: {{ $name }}-0.{{ $domain }},{{ $name }}-1.{{ $domain }},{{ $name }}-2.{{ $domain }}
             - { name: HOLDFAST_SECRET_FILE, value: /etc/holdfast-secret/secret }
             - { name: HOLDFAST_PREPARE, value: sh /etc/holdfast-prepare }
+            {{- if .Values.users }}
+            - { name: HOLDFAST_PASSWORDS, value: /etc/holdfast-passwords }
+            {{- end }}
+            {{- if .Values.domain.realm }}
+            - { name: HOLDFAST_DAEMONS, value: "smbd,winbindd" }
+            {{- end }}
             {{- with .Values.storage.kind }}
             - { name: HOLDFAST_STORAGE, value: {{ quote . }} }
             {{- end }}
@@ -127,6 +133,9 @@ spec:
             {{- if .Values.users }}
             - { name: passwords, mountPath: /etc/holdfast-passwords }
             {{- end }}
+            {{- if .Values.domain.realm }}
+            - { name: domain, mountPath: /etc/holdfast-domain }
+            {{- end }}
             {{- if .Values.storage.claim }}
             - { name: data, mountPath: /srv/data }
             {{- end }}
@@ -149,6 +158,17 @@ spec:
           secret:
             secretName: {{ required "set passwordSecret to the Secret with the passwords" .Values.passwordSecret }}
             defaultMode: 0400
+            items:
+              {{- range $user, $_ := .Values.users }}
+              - { key: {{ quote $user }}, path: {{ quote $user }} }
+              {{- end }}
+        {{- end }}
+        {{- if .Values.domain.realm }}
+        - name: domain
+          secret:
+            secretName: {{ required "set domain.joinSecret to the account that joins" .Values.domain.joinSecret }}
+            defaultMode: 0400
+            optional: true
         {{- end }}
         {{- with .Values.storage.claim }}
         - { name: data, persistentVolumeClaim: { claimName: {{ . }} } }

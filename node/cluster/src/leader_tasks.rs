@@ -161,8 +161,8 @@ impl LeaderPlacement {
         }
     }
 
-    /// Transfers the leadership whenever this node leads while it is drained, or remote. With a remote leader,
-    /// every commit would wait for the link between the sites. Never returns.
+    /// Transfers the leadership whenever this node leads while it is drained, or remote. With a remote
+    /// leader, every commit would wait for the link between the sites. Never returns.
     pub async fn hand_over_while_unsuitable(self) {
         loop {
             self.leadership.until_elected().await;

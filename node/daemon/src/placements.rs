@@ -32,10 +32,10 @@ pub(crate) async fn announce(parts: &Parts) -> anyhow::Result<()> {
     let path = parts.config.node.data_dir.join(FILE);
     // A machine that replaces a remote node has the id of that node, but not its files.
     let is_new = !path.exists();
-    if replica.read(|state| state.nodes().next().is_none() && state.placements().is_empty()) {
-        if let Some(restore) = os::run_blocking(move || load(&path)).await? {
-            commit(replica, restore).await?;
-        }
+    if replica.read(|state| state.nodes().next().is_none() && state.placements().is_empty())
+        && let Some(restore) = os::run_blocking(move || load(&path)).await?
+    {
+        commit(replica, restore).await?;
     }
     match (parts.config.is_remote(), replica.read(|state| state.is_remote(node))) {
         (true, is_known) if is_new || !is_known => commit(replica, PlacementChange::SetRemote { node }).await,
@@ -80,8 +80,9 @@ pub(crate) async fn keep(parts: Arc<Parts>) {
 }
 
 fn is_same(state: &State, saved: &BTreeMap<statedb::ShareName, Placement>) -> bool {
-    let is_kept =
-        |(now, then): (&Placement, &Placement)| (now.site, &now.copies) == (then.site, &then.copies);
+    let is_kept = |(now, then): (&Placement, &Placement)| {
+        (now.site, &now.copies, &now.directories) == (then.site, &then.copies, &then.directories)
+    };
     let now = state.placements();
     now.len() == saved.len() && now.values().zip(saved.values()).all(is_kept)
 }

@@ -40,9 +40,14 @@ const FAILOVER_HOOK_TIMEOUT: Duration = Duration::from_secs(12);
 /// The total time allowed for the `sync` hooks. The first copy of a large share takes days.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
-/// The last line of output of a `sync` hook that has made a copy. A hook that ignores the event exits with 0 too, and
-/// that must not count as a copy.
+/// The last line of output of a `sync` hook that has made a copy. A hook that ignores the event exits with 0
+/// too, and that must not count as a copy.
 const SYNCED: &str = "synced";
+
+/// Runs a `sync` hook, and kills it with its children if the sidecar dies. It would otherwise go on writing
+/// to a copy that a later move makes the current one.
+const ENDS_WITH_SIDECAR: &str = r#"(while kill -0 $PPID; do sleep 0.1; done; kill -KILL 0) >/dev/null 2>&1 &
+    "$0" "$@"; code=$?; kill $!; exit $code"#;
 
 /// The pause between two runs of the `monitor` hooks.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(5);
@@ -494,6 +499,10 @@ async fn run(
     node: NodeId,
 ) -> Result<String, Failure> {
     let mut command = process::Command::new(program);
+    if arguments.first().is_some_and(|event| event == "sync") {
+        command = process::Command::new("sh");
+        command.args(["-c", ENDS_WITH_SIDECAR]).arg(program);
+    }
     command.args(arguments).env("HOLDFAST_NODE", node.to_string());
     let ended = program::run(&mut command, "", deadline.duration_since(Instant::now())).await;
     let Output { status, stdout, stderr } =

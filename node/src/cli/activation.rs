@@ -34,6 +34,9 @@ use super::samba_check::RUNNING_SMBD;
 /// new node may need to become a voter.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// How long a step may wait before the command says why.
+const SILENT_FOR: Duration = Duration::from_secs(3);
+
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The options that control what the command may change on this machine.
@@ -362,7 +365,7 @@ impl<'a> Activation<'a> {
             .0
             .retain(|finding| (self.ctdb_serves || finding.grade != Grade::Ok) && !is_said(&finding.what));
         if !findings.0.is_empty() {
-            print(&format!("\n`holdfast samba check` says:\n\n{}", text(&findings.0)))?;
+            print(&format!("\n`holdfast doctor` says:\n\n{}", text(&findings.0)))?;
         }
         Ok(())
     }
@@ -380,7 +383,13 @@ fn with_costs(lines: &[Line]) -> String {
 
 async fn wait_for(condition: impl AsyncFn() -> anyhow::Result<()>) -> anyhow::Result<()> {
     let began_at = Instant::now();
+    let mut said = String::new();
     while let Err(error) = condition().await {
+        let why = format!("{error:#}");
+        if began_at.elapsed() >= SILENT_FOR && why != said {
+            print(&format!("Waiting for this node: {why}"))?;
+            said = why;
+        }
         if began_at.elapsed() >= STEP_TIMEOUT {
             return Err(
                 error.context("this node is not ready; see `holdfast status` and `journalctl -u holdfast`")

@@ -1,7 +1,6 @@
 //! `holdfast config`: the configuration of this node.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Subcommand;
@@ -10,17 +9,11 @@ use proto::pb::ops::v1::{SettingsRequest, SettingsResponse};
 use serde_json::json;
 use support::error_chain::chain;
 
-use super::output::{Rows, print, printable};
+use super::output::{Rows, printable};
 use super::query::Query;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Config {
-    /// Validates a configuration file and lists every problem, without starting the node.
-    Check {
-        /// The configuration file to validate.
-        #[arg(env = "HOLDFAST_CONFIG", default_value = "/etc/holdfast/holdfast.toml")]
-        file: PathBuf,
-    },
     /// Shows the effective configuration of this node, including defaults.
     Show {
         #[command(flatten)]
@@ -33,27 +26,8 @@ pub(super) enum Config {
 
 pub(super) fn run(config: &Config) -> anyhow::Result<()> {
     match config {
-        Config::Check { file } => check(file),
         Config::Show { query, origin } => show(query, *origin),
     }
-}
-
-fn check(file: &Path) -> anyhow::Result<()> {
-    let config = NodeConfig::load(file)?;
-    config.check_data_formats()?;
-    let role = match &config.samba {
-        Some(samba) => format!("protects the smbd of {}", samba.smb_conf.display()),
-        None => "only votes, or serves an SMB server over gRPC".to_owned(),
-    };
-    print(&format!(
-        "{} is valid: node {} of {} in the cluster {:?}, which {role}; a new cluster would have {}",
-        file.display(),
-        config.node.id,
-        config.cluster.nodes.len(),
-        config.cluster.name,
-        statedb::Timing::from(config.first_timing())
-    ))
-    .map(drop)
 }
 
 fn show(query: &Query, with_origin: bool) -> anyhow::Result<()> {

@@ -83,24 +83,28 @@ pub(super) async fn connect_to_socket(path: &Path) -> anyhow::Result<Connection>
         let connected = endpoint.connect().await;
         // Retry a refused connection, because the sidecar may be restarting. Its old socket refuses
         // connections until the new sidecar listens.
-        let waits = connected.as_ref().is_err_and(is_refused) && asked_at.elapsed() < RESTART_TIMEOUT;
+        let is_refused =
+            connected.as_ref().is_err_and(|error| has_kind(error, io::ErrorKind::ConnectionRefused));
+        let waits = is_refused && asked_at.elapsed() < RESTART_TIMEOUT;
         if !waits {
             break connected;
         }
         sleep(TRY_AGAIN_AFTER).await;
     };
-    let channel = connected.with_context(|| {
-        format!(
+    let is_denied = connected.as_ref().is_err_and(|error| has_kind(error, io::ErrorKind::PermissionDenied));
+    let channel = connected.with_context(|| match super::last_exit::read(path).filter(|_| !is_denied) {
+        Some(note) => format!("the sidecar of this machine does not run ({note}); cannot connect to {address}"),
+        None => format!(
             "cannot connect to the sidecar of this machine at {address}; is `holdfast run` running, and are you root or in the group holdfast?"
-        )
+        ),
     })?;
     Ok(Connection { address, channel })
 }
 
-fn is_refused(error: &tonic::transport::Error) -> bool {
+fn has_kind(error: &tonic::transport::Error, kind: io::ErrorKind) -> bool {
     let causes = std::iter::successors(error.source(), |error: &&(dyn Error + 'static)| (*error).source());
     let mut causes = causes.filter_map(|error| error.downcast_ref::<io::Error>());
-    causes.any(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+    causes.any(|error| error.kind() == kind)
 }
 
 pub(super) async fn connect_to_address(address: &str, tls: Option<&Path>) -> anyhow::Result<Connection> {

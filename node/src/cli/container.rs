@@ -11,6 +11,7 @@ mod enrolment;
 mod environment;
 mod health;
 mod image;
+mod passwords;
 mod processes;
 mod syslog;
 

@@ -1,5 +1,5 @@
-//! `holdfast doctor`: prints the cluster's status. If the status shows a problem or cannot be fetched, the
-//! command also runs the Samba checks that work without a sidecar. It advises on the timeout too.
+//! `holdfast doctor`: checks this node's configuration and Samba, which needs no sidecar, and then shows what
+//! the cluster has found. It advises on the timeout too.
 
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ use proto::pb::ops::v1::{Level, NodeStatus, Standing};
 use serde_json::json;
 use support::error_chain::chain;
 
-use super::findings::{Findings, Severity, text};
+use super::findings::{Findings, Grade, Severity, text};
 use super::query::Query;
 use super::{names, status};
 
@@ -38,22 +38,27 @@ pub(super) fn run(doctor: &Doctor) -> anyhow::Result<Severity> {
 /// obtained, returns `Err` with the command line that the operator should run next.
 fn examine(doctor: &Doctor, findings: &mut Findings) -> Result<(Severity, String), &'static str> {
     let path = &doctor.query.target.config;
-    let config = Config::load(path).map_err(|error| {
-        findings.problem("configuration", format!("{error:#}"), "correct the file");
-        "holdfast config check"
+    let config = Config::load(path).and_then(|config| config.check_data_formats().map(|()| config));
+    let config = config.map_err(|error| {
+        findings.problem("configuration", format!("{error:#}"), "correct that");
+        "holdfast doctor"
     })?;
-    findings.ok("configuration", format!("{} is valid", path.display()));
-    let status = status::fetch(&doctor.query);
-    let is_well = status.as_ref().is_ok_and(|status| status::severity(status) == Severity::Ok);
-    if let Some(samba) = &config.samba
-        && !is_well
-    {
-        findings.samba(&super::addresses::with_saved_list(&config), samba, &doctor.shim);
+    let (id, cluster) = (config.node.id, &config.cluster.name);
+    findings
+        .ok("configuration", format!("{} is valid: node {id} of the cluster {cluster:?}", path.display()));
+    let key = std::fs::File::open(config.key_file());
+    match &config.samba {
+        Some(_) if key.is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied) => {
+            findings.warning("Samba", "it is not checked", "run this command as root");
+        }
+        Some(samba) => findings.samba(&super::addresses::with_saved_list(&config), samba, &doctor.shim),
+        None => {}
     }
+    let has_problem = findings.0.iter().any(|finding| finding.grade == Grade::Problem);
+    let status = status::fetch(&doctor.query);
     let status = status.map_err(|error| {
-        let advice = "start it: systemctl start holdfast; its log says why it exited";
-        findings.problem("sidecar", chain(error.as_ref()), advice);
-        "journalctl -u holdfast -n 50"
+        findings.problem("sidecar", chain(error.as_ref()), "remove the cause, and start it");
+        if super::in_container::is_inside() { "holdfast report" } else { "systemctl start holdfast" }
     })?;
     findings.ok("sidecar", format!("{} answers, version {}", names::of(status.node_id), status.version));
     let own = status.nodes.iter().filter(|node| node.node_id == status.node_id);
@@ -72,7 +77,13 @@ fn examine(doctor: &Doctor, findings: &mut Findings) -> Result<(Severity, String
             _ => findings.problem(&found.id, names::added_to(&found.text), ""),
         }
     }
-    Ok((status::severity(&status), super::output::printable(&status.summary)))
+    let summary = super::output::printable(&status.summary);
+    Ok(match status::severity(&status) {
+        Severity::Ok if has_problem => {
+            (Severity::Warning, format!("This node has a PROBLEM. The cluster says: {summary}"))
+        }
+        severity => (severity, summary),
+    })
 }
 
 /// Compares the timeout with the longest pause of any node. Says nothing if no node has measured one.

@@ -2,13 +2,15 @@
 
 use anyhow::{Context, bail, ensure};
 use proto::pb::ops::v1::{
-    DrainNodeRequest, Failover, NodeStatus, RebalanceAddressesRequest, StatusResponse, UndrainNodeRequest,
+    DrainNodeRequest, DrainNodeResponse, Failover, NodeStatus, RebalanceAddressesRequest, StatusResponse,
+    UndrainNodeRequest,
 };
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::client_check::{self, Held};
 use super::connect::Connection;
-use super::failovers::{failover_json, timeline};
+use super::failovers::{failover_json, fetch, timeline};
 use super::findings::NeedsAttention;
 use super::nodes::{OneNode, POLL_INTERVAL, follow, request_drain};
 use super::output::{Output, printable};
@@ -18,6 +20,18 @@ use super::{names, status};
 /// these polls take half a minute.
 const POLLS_MAX: usize = 150;
 
+/// The time that a client gets to open a file again after it has lost the handle.
+const REOPEN_TIME: std::time::Duration = std::time::Duration::from_secs(2);
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Arguments {
+    #[command(flatten)]
+    one: OneNode,
+    /// Drains nothing, but waits until you switch the node off. Run it on another node.
+    #[arg(long)]
+    wait: bool,
+}
+
 struct Drill<'a> {
     sidecar: &'a Connection,
     output: Output,
@@ -26,23 +40,31 @@ struct Drill<'a> {
     moves: Vec<Failover>,
 }
 
-pub(super) fn run(OneNode { query, node }: &OneNode) -> anyhow::Result<()> {
-    let (id, moves, is_back) = query.ask(async |sidecar| {
+pub(super) fn run(Arguments { one: OneNode { query, node }, wait }: &Arguments) -> anyhow::Result<()> {
+    let (id, moves, files, is_back) = query.ask(async |sidecar| {
         let id = names::id(node)?;
         let mut drill = Drill { sidecar, output: query.output, drained: Vec::new(), moves: Vec::new() };
+        let held = Held::read(sidecar, Some(id)).await?;
         let mut terminated = signal(SignalKind::terminate())?;
         let mut hung_up = signal(SignalKind::hangup())?;
         let is_back = tokio::select! {
-            is_back = drill.there_and_back(id) => Some(is_back),
+            is_back = drill.run(id, *wait) => Some(is_back),
             _ = tokio::signal::ctrl_c() => None,
             _ = terminated.recv() => None,
             _ = hung_up.recv() => None,
         };
         drill.undrain().await?;
-        Ok((id, drill.moves, is_back.context("the drill was interrupted; no node stays drained")?))
+        let is_back = is_back.context("the drill was interrupted; no node stays drained")?;
+        if !drill.moves.iter().all(is_whole) {
+            tokio::time::sleep(REOPEN_TIME).await;
+        }
+        let files =
+            if drill.moves.is_empty() { Vec::new() } else { held.compare(&Held::read(sidecar, None).await?) };
+        Ok((id, drill.moves, files, is_back))
     })?;
-    let has_passed = is_back.is_ok() && moves.iter().all(is_clean);
+    let has_passed = is_back.is_ok() && moves.iter().all(is_clean) && client_check::have_passed(&files);
     let last_line = match is_back {
+        Ok(_) if has_passed && (*wait || !files.is_empty()) => "The drill has passed.",
         Ok(true) if has_passed => "The drill has passed: every handle has moved away and back.",
         Ok(false) if has_passed => {
             "The drill has passed. The clients stay away, or follow their addresses back: the other nodes have clients of their own."
@@ -50,32 +72,95 @@ pub(super) fn run(OneNode { query, node }: &OneNode) -> anyhow::Result<()> {
         Err(_) if moves.is_empty() => "The drill was not completed.",
         _ => "The drill has failed.",
     };
-    let text: String = moves.iter().map(|moved| format!("\n{}", timeline(moved, usize::MAX))).collect();
+    // With a script, the output is meant for a bug report, and so names no file.
+    let listed = if files.is_empty() { usize::MAX } else { 0 };
+    let mut text: String = moves.iter().map(|moved| format!("\n{}", timeline(moved, listed))).collect();
+    if !files.is_empty() {
+        text += &format!("\nHoldfast {}\n{}", daemon::version(), client_check::table(&files));
+    }
+    let codes = if has_passed { client_check::codes(&files) } else { String::new() };
     let failovers = Vec::from_iter(moves.iter().map(failover_json));
-    let document = json!({ "node_id": id, "passed": has_passed, "failovers": failovers });
-    query.print([document], &format!("{text}\n{last_line}"))?;
+    let document = json!({ "node_id": id, "passed": has_passed, "failovers": failovers, "files": files });
+    query.print([document], &format!("{text}\n{last_line}{codes}"))?;
     is_back?;
     if has_passed { Ok(()) } else { Err(NeedsAttention::as_printed().into()) }
 }
 
+fn is_whole(moved: &Failover) -> bool {
+    moved.reclaimed == cluster::history::opens_of(moved)
+}
+
+/// Whether all handles were reclaimed, apart from those that the table of a script accounts for.
 fn is_clean(moved: &Failover) -> bool {
-    moved.reclaimed > 0 && moved.reclaimed == cluster::history::opens_of(moved)
+    let closed = moved.opens.iter().filter(|open| open.margin_ms.is_none());
+    let of_scripts =
+        closed.filter(|open| open.subject.as_ref().is_some_and(|it| client_check::owns(&it.path)));
+    moved.reclaimed > 0 && moved.reclaimed + of_scripts.count() as u64 == cluster::history::opens_of(moved)
+}
+
+fn only_scripts_lose_files(checked: &DrainNodeResponse) -> bool {
+    let others = checked.non_durable_opens.clone().unwrap_or_default();
+    let durable = checked.endangered.iter().filter_map(|open| open.description.as_ref());
+    let mut paths = durable.map(|open| &open.path).chain(others.some.iter().map(|open| &open.path));
+    let are_listed =
+        others.some.len() as u64 == others.number && checked.endangered.len() as u64 >= checked.lost_opens;
+    are_listed && paths.all(|path| client_check::owns(path))
 }
 
 impl Drill<'_> {
-    /// Moves the clients away from node `id`, and tries to move them back. Returns whether they were moved
-    /// back.
-    async fn there_and_back(&mut self, id: u64) -> anyhow::Result<bool> {
-        let others = |status: &StatusResponse| {
-            let is_other = |node: &&NodeStatus| node.node_id != id && node.up && node.drain.is_none();
-            Vec::from_iter(status.nodes.iter().filter(is_other).map(|node| (node.opens, node.node_id)))
-        };
+    /// Returns whether the clients are back at node `id`.
+    async fn run(&mut self, id: u64, waits: bool) -> anyhow::Result<bool> {
         let before = status::fetch_from(self.sidecar).await?;
         ensure!(
             before.nodes.iter().any(|node| node.node_id == id && node.opens > 0),
             "{} has no durable handle, so a drill would prove nothing: open a file there with a client",
             names::of(id)
         );
+        if !waits {
+            return self.there_and_back(id, before).await;
+        }
+        ensure!(
+            before.node_id != id,
+            "this command would end with {}: run it on another node",
+            names::of(id)
+        );
+        self.wait_for_failover(id).await.map(|()| false)
+    }
+
+    async fn wait_for_failover(&mut self, id: u64) -> anyhow::Result<()> {
+        let earlier = fetch(self.sidecar, None).await?.iter().map(|failover| failover.id).max();
+        eprintln!("Switch {} off now.", names::of(id));
+        let is_of_node =
+            |it: &Failover| it.died.is_some_and(|died| died.node_id == id) && Some(it.id) > earlier;
+        let mut is_said = false;
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let Some(failover) = fetch(self.sidecar, None).await?.into_iter().find(is_of_node) else {
+                continue;
+            };
+            if failover.waiting == 0 && failover.held.is_none() {
+                self.moves = fetch(self.sidecar, Some(failover.id)).await?;
+                let mut opens = self.moves.iter().flat_map(|moved| &moved.opens);
+                ensure!(
+                    opens.all(|open| open.node_id != Some(id)),
+                    "{} has given the handles back itself, so no other node has taken over",
+                    names::of(id)
+                );
+                return Ok(());
+            }
+            if !std::mem::replace(&mut is_said, true) {
+                eprintln!("It is down. Waiting until each of its handles is reclaimed or expires.");
+            }
+        }
+    }
+
+    /// Moves the clients away from node `id`, and tries to move them back. Returns whether they were moved
+    /// back.
+    async fn there_and_back(&mut self, id: u64, before: StatusResponse) -> anyhow::Result<bool> {
+        let others = |status: &StatusResponse| {
+            let is_other = |node: &&NodeStatus| node.node_id != id && node.up && node.drain.is_none();
+            Vec::from_iter(status.nodes.iter().filter(is_other).map(|node| (node.opens, node.node_id)))
+        };
         self.drain(id).await?;
         ensure!(!self.moves.is_empty(), "the last handle was closed before the drain: repeat the drill");
         let now = self.bring_back(&before).await?;
@@ -123,8 +208,11 @@ impl Drill<'_> {
         // Any warning aborts the drill, except the warning that no other `smbd` is running. That warning is
         // normal if the other node is a standby, because a cluster manager starts the standby's `smbd` only
         // during the failover.
-        let mut warnings =
-            checked.warnings.iter().filter(|warning| *warning != verdict::drain::NO_RUNNING_TARGET);
+        let is_harmless = |warning: &str| {
+            warning == verdict::drain::NO_RUNNING_TARGET
+                || (warning.ends_with(verdict::drain::ARE_LOST) && only_scripts_lose_files(&checked))
+        };
+        let mut warnings = checked.warnings.iter().filter(|warning| !is_harmless(warning));
         if let Some(warning) = warnings.next() {
             bail!("{} cannot be drained safely: {}", names::of(id), names::added_to(&printable(warning)));
         }

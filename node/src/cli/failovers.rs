@@ -189,7 +189,7 @@ pub(super) fn timeline(failover: &Failover, handles_max: usize) -> String {
     if let Some((ms, until)) = outage(failover) {
         text += &format!("Outage: {}, until {until}.\n", seconds(ms));
     }
-    if failover.opens.is_empty() {
+    if failover.opens.is_empty() || handles_max == 0 {
         return text;
     }
     let row = |open: &FailoverOpen| {

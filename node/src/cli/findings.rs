@@ -91,13 +91,4 @@ impl NeedsAttention {
     pub(super) fn as_printed() -> Self {
         Self(String::new())
     }
-
-    /// Fails if there is a problem among the findings.
-    pub(super) fn check(findings: &[Finding]) -> Result<(), Self> {
-        match findings.iter().filter(|finding| finding.grade == Grade::Problem).count() {
-            0 => Ok(()),
-            1 => Err(Self("there is a problem".to_owned())),
-            problems => Err(Self(format!("there are {problems} problems"))),
-        }
-    }
 }

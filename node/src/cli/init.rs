@@ -2,7 +2,7 @@
 
 use std::io;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use clap::{Args, ValueEnum};
 use cluster::config::{Peer, Profile};
 use daemon::config::Config;
@@ -30,8 +30,8 @@ Example:
 
 #[derive(Debug, Args)]
 pub(super) struct Init {
-    /// How the file servers work together. If you omit this option, the command asks when it runs in a
-    /// terminal, and otherwise uses `unchanged`.
+    /// How the file servers work together. If you omit this option, the command proposes the topology that
+    /// fits the storage. Without a terminal, it takes that one.
     #[arg(long, value_enum)]
     topology: Option<Topology>,
     /// The kind of storage that holds the shares. This determines how a dead node is fenced. By default, the
@@ -61,8 +61,12 @@ pub(super) struct Init {
 }
 
 pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
+    let corrected = init.is_correction()?.then(|| correct_storage(&init)).transpose()?;
     if let Some(site) = founding::unfinished(&init.machine.config)? {
         return resume(&init, &site);
+    }
+    if let Some(config) = corrected {
+        return print(&invitation(&config, 1)?).map(drop);
     }
     let mut expected_nodes = Vec::new();
     let name = init.machine.name()?;
@@ -84,6 +88,7 @@ pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
     let founding = Founding::plan(&init.machine.config, &template, own.clone(), initial)?;
     let config = &founding.config;
     init.require_to_fit(config)?;
+    machine::listen(&own.address, config.node.listen).context("nothing was written")?;
     if let Some(samba) = &config.samba {
         init.preflight
             .run(samba, None, init.topology == Some(Topology::AllActive))
@@ -101,7 +106,7 @@ pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
     let activation = Activation::plan(config, &site, Position::First, &init.consent)?;
     ensure!(
         init.from_ctdb || !activation.ctdb_serves,
-        "this Samba uses CTDB, so nothing was written: give --from-ctdb, or --topology unchanged. If CTDB is gone, remove `clustering` from smb.conf"
+        "this Samba uses CTDB, so nothing was written: give --from-ctdb, or --topology beside-ctdb. If CTDB is gone, remove `clustering` from smb.conf"
     );
     activation.require_consent().context("nothing was written")?;
 
@@ -110,6 +115,21 @@ pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
     let Peer { id, name, address } = own;
     print(&format!("{name} ({address}) is node {id} of the new cluster {:?}.", config.cluster.name))?;
     activate(config, &site, &activation)
+}
+
+/// Gives a node that is still alone another kind of storage. The machines that join later inherit it.
+fn correct_storage(init: &Init) -> anyhow::Result<Config> {
+    let config = Config::load(&init.machine.config)?;
+    let (kind, samba) = init.storage.zip(config.samba.as_ref()).context("only a file server has storage")?;
+    let conf = samba::config::SambaConfig::read(&samba.testparm, &samba.smb_conf)?;
+    let shares =
+        recognise(&conf.shares, &Default::default(), &Mounts::read().context("cannot read the mounts")?);
+    founding::replace_storage(&config.path, &section(kind, &shares))?;
+    let file = config.path.display();
+    print(&format!(
+        "{file} now has the storage {kind}. If the sidecar runs, restart it:\n\n    systemctl try-restart holdfast"
+    ))?;
+    Ok(config)
 }
 
 fn resume(init: &Init, site: &Site) -> anyhow::Result<()> {
@@ -132,15 +152,26 @@ fn activate(config: &Config, site: &Site, activation: &Activation<'_>) -> anyhow
 }
 
 impl Init {
+    /// Whether an earlier `init` has made a cluster of one node, and only `--storage` differs now.
+    fn is_correction(&mut self) -> anyhow::Result<bool> {
+        if self.storage.is_none() || !daemon::setup::joining::is_member(&self.machine.config)? {
+            return Ok(false);
+        }
+        let config = Config::load(&self.machine.config)?;
+        if config.cluster.nodes.len() > 1 || self.storage == config.storage.as_ref().map(|it| it.kind) {
+            return Ok(false);
+        }
+        let storage = self.storage.take();
+        self.require_to_fit(&config)?;
+        self.storage = storage;
+        Ok(true)
+    }
+
     /// Detects the storage and the local shares, prompts for the remaining choices, and prints the result.
     fn examine(&mut self) -> anyhow::Result<Template> {
-        if self.topology.is_none() && is_interactive() {
-            self.topology = Some(choose("How do the file servers work together?")?);
-        }
-        let topology = self.topology.unwrap_or_default();
-        let mut template = Template { name: self.cluster.clone(), topology, ..Template::default() };
-        if topology == Topology::Grpc {
-            return Ok(template);
+        let mut template = Template { name: self.cluster.clone(), ..Template::default() };
+        if self.topology == Some(Topology::Grpc) {
+            return Ok(Template { topology: Topology::Grpc, ..template });
         }
         let samba = toml::from_str::<Config>(SAMPLE)?.samba.context("the sample has no [samba]")?;
         let conf = samba::config::SambaConfig::read(&samba.testparm, &samba.smb_conf)
@@ -149,15 +180,30 @@ impl Init {
         let shares = recognise(&conf.shares, &Default::default(), &mounts);
         self.storage = self.storage.or(decisive(&shares).map(|share| share.kind));
         if self.storage.is_none() && is_interactive() {
-            self.storage = Some(choose("What keeps a dead file server from writing to the storage?")?);
+            self.storage = Some(choose("What keeps a dead file server from writing to the storage?", None)?);
         }
         let found = match self.storage {
             Some(kind) if kind.needs_fence() => {
                 format!("The storage is {kind}. Each file server needs its fence")
             }
             Some(kind) => format!("The storage is {kind}, which fences by itself"),
-            None => "The storage is not recognised, and without --storage it is NOT FENCED".to_owned(),
+            None if self.preflight.ignore_problems => "The storage is NOT FENCED".to_owned(),
+            None => bail!(
+                "the storage is not recognised, so nothing was written. Give --storage fence-agent, or --storage self-fencing if the storage or a cluster manager fences a dead node"
+            ),
         };
+        let fitting = match self.storage {
+            _ if conf.clustering.is_some() => Topology::BesideCtdb,
+            Some(StorageKind::Cephfs | StorageKind::Glusterfs) => Topology::AllActive,
+            _ => Topology::ActivePassive,
+        };
+        template.topology = match self.topology {
+            Some(given) => given,
+            None if is_interactive() => choose("How do the file servers work together?", Some(fitting))?,
+            None => fitting,
+        };
+        self.topology = Some(template.topology);
+        print(&format!("The topology is {}.", name_of(&template.topology)))?;
         let local = LocalShares::find(&conf, mounts);
         print(&format!("{found}:\n/usr/share/doc/holdfast/docs/operating/storage.md\n{}", local.message()))?;
         template.storage = self.storage.map(|kind| section(kind, &shares)).unwrap_or_default();
@@ -215,15 +261,25 @@ fn invitation(config: &Config, file_servers: u32) -> anyhow::Result<String> {
     ))
 }
 
-/// Prompts the user to choose a value.
-fn choose<T: ValueEnum>(question: &str) -> anyhow::Result<T> {
+fn name_of(value: &impl ValueEnum) -> String {
+    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+}
+
+/// Prompts the user to choose a value. An empty answer takes the one that is `proposed`.
+fn choose<T: ValueEnum>(question: &str, proposed: Option<T>) -> anyhow::Result<T> {
     eprintln!("{question}\n");
     for (number, value) in (1..).zip(T::value_variants().iter().filter_map(T::to_possible_value)) {
         eprintln!("  {number}  {:<14}  {}", value.get_name(), value.get_help().cloned().unwrap_or_default());
     }
-    eprint!("\nNumber: ");
+    match &proposed {
+        Some(value) => eprint!("\nNumber, or Enter for {}, which fits this site: ", name_of(value)),
+        None => eprint!("\nNumber: "),
+    }
     let answer = io::stdin().lines().next().transpose()?.unwrap_or_default();
     let number = answer.trim().parse::<usize>().ok();
     let chosen = number.and_then(|number| T::value_variants().get(number.checked_sub(1)?));
-    chosen.cloned().context("that is none of the numbers, so nothing was written")
+    chosen
+        .cloned()
+        .or(proposed.filter(|_| answer.trim().is_empty()))
+        .context("that is none of the numbers, so nothing was written")
 }

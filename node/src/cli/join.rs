@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, ensure};
 use clap::Args;
 use daemon::config::Config;
 use daemon::setup::{founding, joining};
@@ -13,7 +13,7 @@ use super::activation::{Activation, Consent, Position};
 use super::connect::ask;
 use super::from_ctdb;
 use super::machine::{self, Machine};
-use super::output::print;
+use super::output::{print, printable};
 use super::preflight::Preflight;
 
 #[derive(Debug, Args)]
@@ -34,11 +34,19 @@ pub(super) struct Join {
     preflight: Preflight,
 }
 
-pub(super) fn run(Join { token, remote, machine, consent, preflight }: &Join) -> anyhow::Result<()> {
+pub(super) fn run(join: &Join) -> anyhow::Result<()> {
+    let Join { token, remote, machine, consent, .. } = join;
     let token: Token = token.parse()?;
     let path = &machine.config;
     if joining::is_member(path)? && !joining::is_unfinished(path) {
         let config = Config::load(path)?;
+        let own = config.cluster.nodes.iter().find(|node| node.id == config.node.id);
+        let own = own.map(|node| node.address.clone()).unwrap_or_default();
+        ensure!(
+            machine.address(|| Ok(String::new()))? == own || machine::is_here(&own),
+            "this machine has the files of node {} at {own}, but not its address. If it is a clone, stop `holdfast` here, move /etc/holdfast and /var/lib/holdfast* away, and repeat the command",
+            config.node.id
+        );
         let has_fetched = ask(joining::fetch_missing_key(&config, &token))?;
         let done = if has_fetched {
             "It now has the key of the file servers."
@@ -51,25 +59,16 @@ pub(super) fn run(Join { token, remote, machine, consent, preflight }: &Join) ->
         token.is_file_server || !remote,
         "--remote needs the token of a file server, and this is a voter's"
     );
-    check_data_formats(path)?;
+    own_configuration(path)?.check_data_formats()?;
     let name = machine.name()?;
     let address = machine.address(|| own_address(&token))?;
-    if token.is_file_server {
-        match ask(joining::preview(path, &token)) {
-            Ok((preview, samba)) if *remote && (preview.is_all_active || samba.is_none()) => {
-                bail!("--remote needs a cluster in which one Samba at a time serves a share");
-            }
-            // The storage of a remote node differs by design, so it is not compared.
-            Ok((preview, Some(samba))) => preflight
-                .run(&samba, Some(&preview).filter(|_| !remote), false)
-                .context("nothing was changed, and the token is still valid")?,
-            Ok((_, None)) => {}
-            // An unfinished join may have used its token up. It has then been through the checks.
-            Err(error) if joining::is_unfinished(path) => {
-                print(&format!("Continuing the earlier join, without repeating its checks: {error:#}"))?;
-            }
-            Err(error) => return Err(error),
+    match check(join, &token, &address) {
+        Ok(checked) => checked.context("nothing was changed, and the token is still valid")?,
+        // An unfinished join may have used its token up. It has then been through the checks.
+        Err(error) if joining::is_unfinished(path) => {
+            print(&format!("Continuing the earlier join, without repeating its checks: {error:#}"))?;
         }
+        Err(error) => return Err(error),
     }
     let joined = ask(joining::join(path, &token, name.clone(), address.clone(), *remote))?;
     let config = &joined.config;
@@ -88,11 +87,35 @@ pub(super) fn run(Join { token, remote, machine, consent, preflight }: &Join) ->
     joining::finish(path)
 }
 
-/// Checks the data directories before this machine becomes a member. Without a configuration at `path`,
-/// checks the default directories.
-fn check_data_formats(path: &Path) -> anyhow::Result<()> {
+/// Compares this machine with the cluster, and has the cluster connect to its port. The outer error means
+/// that the cluster has not answered, and the inner one is what the checks have found.
+fn check(join: &Join, token: &Token, address: &str) -> anyhow::Result<anyhow::Result<()>> {
+    let Join { remote, machine: Machine { config: path, .. }, preflight, .. } = join;
+    // The sidecar of an unfinished join may listen already.
+    let listener = match joining::is_member(path)? {
+        true => None,
+        false => machine::listen(address, own_configuration(path)?.node.listen)?,
+    };
+    let (preview, samba) = ask(joining::preview(path, token, listener.is_some().then_some(address)))?;
+    Ok(match (&preview.unreachable, samba) {
+        (Some(why), _) if !preflight.ignore_problems => Err(anyhow!(
+            "{} cannot connect to this machine at {address} ({}): open that port in the firewall, or give another --address",
+            token.address,
+            printable(why)
+        )),
+        (_, samba) if *remote && (preview.is_all_active || samba.is_none()) => {
+            Err(anyhow!("--remote needs a cluster in which one Samba at a time serves a share"))
+        }
+        // The storage of a remote node differs by design, so it is not compared.
+        (_, Some(samba)) => preflight.run(&samba, Some(&preview).filter(|_| !remote), false),
+        (_, None) => Ok(()),
+    })
+}
+
+/// The configuration at `path`, or else the default one.
+fn own_configuration(path: &Path) -> anyhow::Result<Config> {
     let text = if path.exists() { fs::read_to_string(path)? } else { founding::SAMPLE.to_owned() };
-    toml::from_str::<Config>(&text)?.check_data_formats()
+    Ok(toml::from_str(&text)?)
 }
 
 /// Chooses the address at which other nodes reach this node. If the address in `token` belongs to a node of

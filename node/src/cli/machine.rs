@@ -1,6 +1,7 @@
 //! The arguments by which `holdfast init` and `holdfast join` describe this machine.
 
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::io;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
 use std::path::PathBuf;
 
 use anyhow::{Context, bail, ensure};
@@ -53,6 +54,18 @@ impl Machine {
             "{address} is not the address of a network interface of this machine: correct --address, or /etc/hosts"
         );
         Ok(address)
+    }
+}
+
+/// Listens where the sidecar with this address and this `[node] listen` will. Fails if the port is taken.
+/// Returns `None` if the address is not one of this machine, as behind a NAT.
+pub(super) fn listen(address: &str, listen: Option<SocketAddr>) -> anyhow::Result<Option<TcpListener>> {
+    let address = listen.map_or_else(|| address.to_owned(), |listen| listen.to_string());
+    match TcpListener::bind(&address) {
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
+            bail!("another program listens at {address}: stop it, or give --address with another port")
+        }
+        bound => Ok(bound.ok()),
     }
 }
 

@@ -22,9 +22,9 @@ const THIS_MACHINE: u64 = u64::MAX;
 
 #[derive(Debug, Args)]
 pub(super) struct Preflight {
-    /// Goes on even if the checks of Samba and its shares find a problem.
+    /// Goes on even if the checks of Samba, its shares or the network find a problem.
     #[arg(long)]
-    ignore_problems: bool,
+    pub(super) ignore_problems: bool,
 }
 
 impl Preflight {

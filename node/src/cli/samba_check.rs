@@ -1,13 +1,13 @@
-//! `holdfast samba check`: a preflight check of this node's Samba.
+//! `holdfast samba`, and the checks of this node's Samba for `holdfast doctor`, `init` and `join`.
 //!
-//! It reports all problems at once, with remedies. It needs no running sidecar. It does not compare nodes:
+//! They report all problems at once, with remedies. They need no running sidecar, and do not compare nodes:
 //! the sidecars do that, and `holdfast status` shows the differences.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
-use daemon::config::{ClusterConfig, Config};
+use clap::Subcommand;
+use daemon::config::ClusterConfig;
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use samba::config::{ConfigError, Overlap};
 use samba::ctdb::Connection;
@@ -23,7 +23,7 @@ use smb_service::process::unprotected::Flaw;
 use steering::dfs;
 use support::error_chain::chain;
 
-use super::findings::{Findings, NeedsAttention, text};
+use super::findings::Findings;
 use super::output::{Output, print};
 
 /// The label of the finding that says whether the running smbd is protected.
@@ -35,9 +35,6 @@ const CTDBD_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Samba {
-    /// Checks this node's smbd, smb.conf, server identity and preloaded library. Recommends changes, but does
-    /// not make them.
-    Check(Check),
     /// Lists the Samba versions that this release of Holdfast supports.
     Versions {
         /// The format of the list.
@@ -46,43 +43,12 @@ pub(super) enum Samba {
     },
 }
 
-/// What to check.
-#[derive(Debug, Args)]
-pub(super) struct Check {
-    /// This node's configuration file.
-    #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG", default_value = "/etc/holdfast/holdfast.toml")]
-    config: PathBuf,
-    /// The library that smbd preloads.
-    #[arg(long, value_name = "FILE", env = "HOLDFAST_SHIM", default_value_os_t = super::in_container::default_shim())]
-    shim: PathBuf,
-    /// The format of the report.
-    #[arg(long, value_enum, default_value_t)]
-    output: Output,
-}
-
 pub(super) fn run(command: &Samba) -> anyhow::Result<()> {
     let versions: Vec<_> = shim_protocol::Release::ALL.iter().map(ToString::to_string).collect();
     print(&match command {
-        Samba::Check(check) => return run_checks(check),
         Samba::Versions { output: Output::Json } => json!({ "versions": versions }).to_string(),
         Samba::Versions { output: Output::Table } => versions.join("\n"),
     })?;
-    Ok(())
-}
-
-/// Runs all checks and prints the findings. Fails if a problem was found.
-fn run_checks(check: &Check) -> anyhow::Result<()> {
-    let config = Config::load(&check.config)?;
-    let Some(samba) = &config.samba else {
-        anyhow::bail!("{} has no [samba], so there is nothing to check", check.config.display());
-    };
-    let mut findings = Findings::default();
-    findings.samba(&super::addresses::with_saved_list(&config), samba, &check.shim);
-    print(&match check.output {
-        Output::Json => json!({ "node": config.node.id, "findings": findings.0 }).to_string(),
-        Output::Table => text(&findings.0),
-    })?;
-    NeedsAttention::check(&findings.0)?;
     Ok(())
 }
 
@@ -187,7 +153,7 @@ smbd.display(), functions.join(", ")
             }
             // The configuration is in Samba's registry, which cannot be read until `clusterd` runs.
             Err(error) if awaits_clusterd && chain(&error).to_string().contains("ctdb") => {
-                let advice = "expected until holdfast-clusterd runs: then run `holdfast samba check`";
+                let advice = "expected until holdfast-clusterd runs: then run `holdfast doctor`";
                 self.warning("smb.conf", chain(&error), advice);
             }
             Err(error) => self.problem("smb.conf", chain(&error), "check [samba] smb_conf and testparm"),

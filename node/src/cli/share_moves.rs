@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{bail, ensure};
 use clap::Args;
 use proto::pb::ops::v1::{CancelJobRequest, MoveShareRequest, MoveShareResponse, PlacementRequest};
 use proto::pb::smb::v1::{Job, JobKind, JobStep};
@@ -23,6 +23,9 @@ const WAIT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the sidecar may be away, for example for a restart, before the command gives up.
 const ABSENCE_MAX: Duration = Duration::from_secs(30);
+
+/// The failure of a job whose result is no longer known.
+const REPLACED: &str = "another job has begun since; see `holdfast events`";
 
 #[derive(Debug, Args)]
 pub(super) struct Move {
@@ -108,9 +111,16 @@ pub(super) fn sync(Sync { query, share, node: name, overwrite }: &Sync) -> anyho
         };
         let (kind, overwrite) = (JobKind::Sync.into(), *overwrite);
         let request = MoveShareRequest { share: share.clone(), node_id, kind, overwrite, ..<_>::default() };
+        let before = last_synced(node, share).await?;
         let begun = begin(query, node, &request, &mut String::new()).await?;
         let (failure, text) = match begun.job {
-            Some(id) => (follow(query, node, share, id).await?, "has a new copy"),
+            Some(id) => {
+                let mut failure = follow(query, node, share, id).await?;
+                if failure.as_deref() == Some(REPLACED) && last_synced(node, share).await? != before {
+                    failure = None;
+                }
+                (failure, "has a new copy")
+            }
             None => (None, "has the current copy"),
         };
         let text =
@@ -197,6 +207,12 @@ fn show(query: &Query, text: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// When each delayed copy of a share was last synchronised.
+async fn last_synced(node: &Connection, share: &str) -> anyhow::Result<Vec<u64>> {
+    let placement = node.answer(node.ops().placement(PlacementRequest { share: share.to_owned() }).await)?;
+    Ok(placement.copies.iter().filter_map(|it| it.copy?.synced_unix_ms).collect())
+}
+
 async fn newest_job(node: &Connection, share: &str) -> anyhow::Result<Option<Job>> {
     Ok(node.answer(node.ops().placement(PlacementRequest { share: share.to_owned() }).await)?.job)
 }
@@ -222,7 +238,7 @@ async fn follow(query: &Query, node: &Connection, share: &str, id: u64) -> anyho
                 }
                 // A synchronisation is not in the history.
                 let job = failover.map_or(job, |failover| failover.job).filter(|job| job.id == id);
-                let job = job.context("another job has begun meanwhile: see `holdfast status`")?;
+                let Some(job) = job else { return Ok(Some(REPLACED.to_owned())) };
                 if job.step() == JobStep::Ended {
                     return Ok(job.failure);
                 }

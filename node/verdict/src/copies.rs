@@ -23,6 +23,7 @@ pub(crate) fn findings(evidence: &Evidence<'_>, shares: &[ShareStatus]) -> Vec<F
     for status in shares {
         let share = &status.share;
         let Some(placement) = evidence.placements.get(share) else { continue };
+        let word = as_argument(share);
         let mut add = |level: Level, text: String| {
             all.push(Finding { level: level.into(), ..Topic::Copy.in_shares([share], text) });
         };
@@ -41,14 +42,14 @@ pub(crate) fn findings(evidence: &Evidence<'_>, shares: &[ShareStatus]) -> Vec<F
                 add(
                     Level::Note,
                     format!(
-                        "{site} has a copy of share {share} from {age}: if {current} is lost, run {force}`holdfast shares move {share} {node} --disaster`"
+                        "{site} has a copy of share {share} from {age}: if {current} is lost, run {force}`holdfast shares move {word} {node} --disaster`"
                     ),
                 );
             } else if !copy.is_replaceable {
                 add(
                     Level::Warning,
                     format!(
-                        "the copy of share {share} at {site} is not updated, because it may have files that {current} lacks: save them, and run `holdfast shares sync {share} {node} --overwrite`"
+                        "the copy of share {share} at {site} is not updated, because it may have files that {current} lacks: save them, and run `holdfast shares sync {word} {node} --overwrite`"
                     ),
                 );
             } else if let Some(age) = age_ms.filter(|age| *age > COPY_AGE_MAX_MS) {
@@ -65,28 +66,34 @@ pub(crate) fn findings(evidence: &Evidence<'_>, shares: &[ShareStatus]) -> Vec<F
     all
 }
 
+/// A share's name as one word for a shell.
+fn as_argument(share: &str) -> String {
+    let is_plain = share.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
+    if is_plain { share.to_owned() } else { format!("'{}'", share.replace('\'', r"'\''")) }
+}
+
 fn about_job(share: &str, placement: &Placement) -> Option<(Level, String)> {
     let Job { order, step, failure, .. } = placement.job.as_ref()?;
-    let (node, site) = (order.to.node, placement.site);
+    let (node, site, word) = (order.to.node, placement.site, as_argument(share));
     Some(match (failure.as_deref(), order.kind) {
         (Some(Job::CANCELLED), _) => return None,
         (None, kind) if kind == JobKind::Sync || *step == JobStep::Ended => return None,
         (None, _) => (
             Level::Note,
             format!(
-                "share {share} is moving to node {node}, and is at the step \"{step}\": it goes on by itself, unless you run `holdfast shares cancel {share}`"
+                "share {share} is moving to node {node}, and is at the step \"{step}\": it goes on by itself"
             ),
         ),
         (Some(why), JobKind::Sync) => (
             Level::Warning,
             format!(
-                "the synchronisation of share {share} to node {node} has failed ({why}): mend that, and run `holdfast shares sync {share} {node}`"
+                "the synchronisation of share {share} to node {node} has failed ({why}): mend that, and run `holdfast shares sync {word} {node}`"
             ),
         ),
         (Some(why), _) => (
             Level::Warning,
             format!(
-                "the move of share {share} to node {node} has failed ({why}), and {site} keeps it: mend that and repeat the move, or run `holdfast shares cancel {share}`"
+                "the move of share {share} to node {node} has failed ({why}), and {site} keeps it: mend that and repeat the move, or run `holdfast shares cancel {word}`"
             ),
         ),
     })

@@ -14,6 +14,9 @@ use crate::{Verdict, concerns, has_samba, is_file_server, majority};
 pub const NO_RUNNING_TARGET: &str =
     "no other node has a running SMB service: the clients wait until one is started";
 
+/// How a warning about open files ends.
+pub const ARE_LOST: &str = "their clients lose them";
+
 /// What a client needs only when it arrives at a node, and not while it stays.
 const TO_ARRIVE: &[Obligation] =
     &[Obligation::Reach, Obligation::Logon, Obligation::Admission, Obligation::Match, Obligation::Reclaim];
@@ -71,8 +74,7 @@ impl Checks {
         match losses.non_durable {
             _ if !source.is_reachable => self.warnings.push(format!("node {id} is unreachable")),
             Some(number @ 1..) => {
-                self.warnings
-                    .push(format!("{number} of its handles are not durable: their clients lose them"));
+                self.warnings.push(format!("{number} of its handles are not durable: {ARE_LOST}"));
             }
             // A warning would prevent the drain, and nodes are often drained precisely because they are slow.
             None if source.report.is_none() || has_samba(source) => self.notes.push(format!(
@@ -82,7 +84,7 @@ impl Checks {
         }
         if let number @ 1.. = losses.durable {
             self.warnings.push(format!(
-                "{number} of its durable handles would not outlive their connection: their clients lose them"
+                "{number} of its durable handles would not outlive their connection: {ARE_LOST}"
             ));
         }
     }

@@ -245,12 +245,13 @@ fn add_standby(node: &NodeStatus, evidence: &Evidence<'_>, all: &mut Vec<Draft>)
     let why = match lacks.last() {
         _ if node.drain.is_some() || (node.is_remote && !is_stopped) => return,
         _ if node.is_remote => {
-            let text = "no share can move there, because no smbd is connected to its sidecar: see `systemctl status smbd`";
+            let text =
+                "no share can move there, because no smbd is connected to its sidecar: see the log of smbd";
             return all.push(Draft::about(node.node_id, Topic::Stopped.finding(text)));
         }
         Some(found) => &found.text,
         None if is_stopped && evidence.needs_smbd() => {
-            let text = "it cannot take clients over, because no smbd is connected to its sidecar: see `systemctl status smbd`";
+            let text = "it cannot take clients over, because no smbd is connected to its sidecar: see the log of smbd";
             return all.push(Draft::about(node.node_id, Topic::Stopped.finding(text)));
         }
         None if is_stopped => "its smbd is stopped",
@@ -289,9 +290,7 @@ fn why_unproved<'a>(
             true => &format!("its check {:?} has no recent result", check.id()),
             false => "it is still starting",
         };
-        return Some(
-            Topic::Unverified.finding(format!("{text}: if that lasts, see `journalctl -u holdfast`")),
-        );
+        return Some(Topic::Unverified.finding(format!("{text}: if that lasts, see the log of its sidecar")));
     }
     if standing(node, &[Obligation::Network]) == Standing::Untried {
         let text = "no other file server has connected to its SMB port yet: if that lasts, admit them in its firewall";

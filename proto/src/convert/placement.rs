@@ -9,10 +9,10 @@ use crate::pb::smb::v1 as pb;
 use crate::pb::storage::v1 as storage;
 
 messages! {
-    Placement = pb::Placement { site, pinned, copies, job }
+    Placement = pb::Placement { site, pinned, copies, directories, job }
     DelayedCopy = pb::DelayedCopy { synced_unix_ms, is_replaceable }
     Job = pb::Job { id, order, step, synced, failure }
-    JobOrder = pb::JobOrder { kind, from, to, addresses, pins, force, overwrite }
+    JobOrder = pb::JobOrder { kind, from, to, addresses, directories, pins, force, overwrite }
     Synced = pb::Synced { unix_ms, root }
 }
 maps! {

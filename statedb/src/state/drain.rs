@@ -4,7 +4,7 @@
 //! further share. The clients reclaim their opens through other nodes, as they would after a lost connection.
 //! In the topology where all nodes are active, the drained SMB service then stops.
 
-use crate::state::{EventKind, Node, NodeId, Outcome, Owner, Rejection, Site, State, StorageState};
+use crate::state::{EventKind, NodeId, Outcome, Owner, Rejection, Site, State, StorageState};
 
 /// Why a node is drained. The cause determines who may end the drain besides an operator.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -65,11 +65,6 @@ impl State {
         }
         self.end_step_in_force(id);
         Ok(Outcome::Updated)
-    }
-
-    /// The other nodes that see the storage of node `id`, and so could serve its clients.
-    pub fn others_at_site_of(&self, id: NodeId) -> impl Iterator<Item = (NodeId, &Node)> {
-        self.nodes().filter(move |(other, _)| *other != id && self.are_at_one_site(*other, id))
     }
 
     /// Whether some node other than `id` is able to serve its clients and is not drained.

@@ -252,8 +252,8 @@ fn windows_only_move_forward(before: &State, after: &State) {
     }
 }
 
-/// Checks that no node serves a delayed copy or holds an open in it, and that nobody serves a share during its
-/// last synchronisation.
+/// Checks that no node serves a delayed copy or holds an open in it, and that nobody serves a share during
+/// its last synchronisation.
 fn only_current_copies_are_in_use(state: &State, found: &mut Vec<String>) {
     let holders = state.opens().filter_map(|open| Some((&open.description.share, open.holder()?)));
     for (share, owner) in state.shares().chain(holders) {

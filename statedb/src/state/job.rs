@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use derive_more::Display;
 
-use crate::state::{NodeId, Owner, PublicAddress, ShareName};
+use crate::state::{Directory, NodeId, Owner, PublicAddress, ShareName};
 
 /// The nodes that see the same storage. A remote node is a site of its own, whose number is the node's id.
 /// All other nodes form the main site.
@@ -37,6 +37,8 @@ pub struct Placement {
     pub pinned: Option<Owner>,
     /// The delayed copies at the other sites.
     pub copies: BTreeMap<Site, DelayedCopy>,
+    /// The share's directories, as the newest job has found them.
+    pub directories: BTreeSet<Directory>,
     /// The newest job, which may have ended.
     pub job: Option<Job>,
 }
@@ -115,6 +117,8 @@ pub struct JobOrder {
     pub to: Owner,
     /// The public addresses that move with the share.
     pub addresses: BTreeSet<PublicAddress>,
+    /// The share's directories at the source and at the target.
+    pub directories: BTreeSet<Directory>,
     /// Whether the share is [pinned](Placement::pinned) to the target.
     pub pins: bool,
     /// Whether clients may lose open files.

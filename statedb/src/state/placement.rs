@@ -15,12 +15,12 @@
 //! - A synchronisation always reads the current copy, and writes to a copy that has no changes of its own,
 //!   unless the administrator has given those up.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::state::{
-    CloseReason, DelayedCopy, EventKind, FileKey, Job, JobKind, JobOrder, JobStep, NodeId, Open,
-    OpenDescription, Outcome, Owner, Placement, PlacementChange, PublicAddress, Rejection, ShareName, Site,
-    State, Synced,
+    CloseReason, DelayedCopy, Directory, EventKind, FileKey, Job, JobKind, JobOrder, JobStep, Node, NodeId,
+    Open, OpenDescription, Outcome, Owner, Placement, PlacementChange, PublicAddress, Rejection, ShareName,
+    Site, State, Synced,
 };
 
 impl State {
@@ -40,6 +40,11 @@ impl State {
     #[must_use]
     pub fn are_at_one_site(&self, one: NodeId, other: NodeId) -> bool {
         self.site_of(one) == self.site_of(other)
+    }
+
+    /// The other nodes that see the storage of node `id`, and so could serve its clients.
+    pub fn others_at_site_of(&self, id: NodeId) -> impl Iterator<Item = (NodeId, &Node)> {
+        self.nodes().filter(move |(other, _)| *other != id && self.are_at_one_site(*other, id))
     }
 
     /// The placement of a share. `None` if no job has ever concerned the share.
@@ -109,6 +114,22 @@ impl State {
             true => Ok(()),
             false => Err(Rejection::ShareAtOtherSite(share.clone())),
         }
+    }
+
+    /// Returns an error if `directories` have files of a share that is moving, or of which `node` has only a
+    /// delayed copy. That share may have been renamed, or another one may lead into it.
+    pub(super) fn check_directories(
+        &self,
+        node: NodeId,
+        directories: &BTreeSet<Directory>,
+    ) -> Result<(), Rejection> {
+        let meets =
+            |one: &Directory| directories.iter().any(|other| one.contains(other) || other.contains(one));
+        let mut met = self.placements.iter().filter(|(_, placement)| placement.directories.iter().any(meets));
+        met.try_for_each(|(share, _)| match self.is_moving(share) {
+            true => Err(Rejection::ShareMoving(share.clone())),
+            false => self.check_current_copy(node, share),
+        })
     }
 
     pub(super) fn change_placement(&mut self, change: &PlacementChange) -> Result<Outcome, Rejection> {
@@ -203,7 +224,10 @@ impl State {
         let placement = self.placements.entry(share.clone()).or_default();
         let copies = order.kind != JobKind::Disaster && site != placement.site;
         if copies {
-            placement.copies.entry(site).or_default().is_replaceable = true;
+            placement.copies.entry(site).or_default();
+        }
+        if !order.directories.is_empty() {
+            placement.directories.clone_from(&order.directories);
         }
         let step = if copies { JobStep::Prepare } else { JobStep::Disconnect };
         placement.job = Some(Job { id, order: order.clone(), step, synced: None, failure: None });
@@ -238,7 +262,9 @@ impl State {
         let site = self.site_of(order.to.node);
         let is_at_other_site = site != self.current_site(share);
         if let Some((synced, placement)) = synced.zip(self.placements.get_mut(share)) {
-            placement.copies.entry(site).or_default().synced_unix_ms = Some(synced.unix_ms);
+            placement
+                .copies
+                .insert(site, DelayedCopy { synced_unix_ms: Some(synced.unix_ms), is_replaceable: true });
             placement.job.iter_mut().for_each(|job| job.synced = Some(synced));
         }
         let next = match (step, order.kind) {

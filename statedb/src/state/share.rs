@@ -36,6 +36,7 @@ impl State {
         if self.is_moving(share) {
             return Err(Rejection::ShareMoving(share.clone()));
         }
+        self.check_directories(owner.node, directories)?;
         let known = self.directories.get(share).cloned().unwrap_or_default();
         let directories = merged(&known, directories);
         if self.serves(owner, share) && directories == known {
@@ -150,9 +151,9 @@ impl State {
     }
 
     /// Returns another incarnation that prevents `owner` from serving `share`, if there is one. There are
-    /// three cases. The other incarnation may be [assigned](Self::assigned_node) the share. It may have connected opens in the share,
-    /// whose oplocks `owner` would not know about. Or it may be down, and still hold opens in the share that
-    /// have not become orphans yet.
+    /// three cases. The other incarnation may be [assigned](Self::assigned_node) the share. It may have
+    /// connected opens in the share, whose oplocks `owner` would not know about. Or it may be down, and still
+    /// hold opens in the share that have not become orphans yet.
     #[must_use]
     pub fn used_elsewhere(&self, owner: Owner, share: &ShareName) -> Option<Owner> {
         let serving = self.assigned_node(share);

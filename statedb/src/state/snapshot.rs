@@ -74,8 +74,8 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// All records in a deterministic order: the meta record, the settings, nodes, shares, their directories,
-    /// deletions, public addresses, databases, creations, the list of addresses, remote nodes, placements, opens. Each table is sorted
-    /// by key, which takes a moment for a million opens.
+    /// deletions, public addresses, databases, creations, the list of addresses, remote nodes, placements,
+    /// opens. Each table is sorted by key, which takes a moment for a million opens.
     pub fn into_records(self) -> impl Iterator<Item = Record> {
         let mut opens: Vec<_> = self.opens.iter().cloned().map(Box::new).collect();
         opens.sort_unstable_by_key(|open| open.description.durable_file_id);

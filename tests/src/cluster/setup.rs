@@ -14,7 +14,8 @@ impl ClusterOptions {
     pub(super) fn topology(&self) -> &'static str {
         match self.clustering {
             _ if self.samba.is_none() => "grpc",
-            _ if !self.clusterd => "unchanged",
+            Clustering::Separate if !self.clusterd => "separate",
+            Clustering::Ctdb if !self.clusterd => "beside-ctdb",
             Clustering::Separate => "active-passive",
             Clustering::Ctdb => "all-active",
         }

@@ -93,7 +93,7 @@ fn the_guide_leads_from_a_running_ctdb_and_back() {
         let (session, _) = connect(&client, PUBLIC).await;
 
         steps("from-ctdb.md", "Prepare").iter().for_each(|step| follow(step, &machines));
-        let check = files2.run("holdfast samba check");
+        let check = files2.run("holdfast doctor || true");
         assert!(check.contains("no longer run: 05.system, 99.site"), "{check}");
         assert!(check.contains("no hook can replace these: 91.lvs"), "{check}");
         files1.until_status_warns(&["still uses CTDB"]);

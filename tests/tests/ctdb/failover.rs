@@ -270,7 +270,7 @@ async fn files_that_are_marked_for_deletion_are_gone_when_a_client_wants_their_n
     }
 }
 
-/// Asserts that `holdfast samba check` gives `verdict` for CTDB's settings. With unsafe settings, both sides
+/// Asserts that `holdfast doctor` gives `verdict` for CTDB's settings. With unsafe settings, both sides
 /// of a partition could keep serving, or outdated records could be used.
 fn assert_ctdb_settings_are_judged(cluster: &Cluster, verdict: &str) {
     let report = cluster.samba_check(1).unwrap();

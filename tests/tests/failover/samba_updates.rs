@@ -14,6 +14,9 @@ use crate::prelude::*;
 /// A test that takes longer than this counts as hung.
 const HUNG_AFTER: Duration = Duration::from_secs(300);
 
+/// The holder of the clients' address while no node serves.
+const NOWHERE: usize = usize::MAX;
+
 /// Makes a Samba report the unknown version 4.99.
 fn unknown(tools: SambaTools) -> SambaTools {
     let version = tools.version().unwrap();
@@ -40,9 +43,9 @@ async fn until_unprotected(cluster: &mut Cluster, reason: &str) {
     cluster.wait_until(reason, 2, says_so).await.unwrap();
 }
 
-/// Runs `holdfast samba check`, asserts that it fails, and returns its output with the whitespace collapsed.
+/// Runs `holdfast doctor`, asserts that it fails, and returns its output with the whitespace collapsed.
 fn checked(cluster: &Cluster, tools: &SambaTools) -> String {
-    let mut check = cluster.holdfast(0, &["samba", "check"]);
+    let mut check = cluster.holdfast(0, &["doctor"]);
     check.arg("--shim").arg(harness::shim().unwrap()).envs(tools.smbd_environment());
     let output = check.output().unwrap();
     assert!(!output.status.success());
@@ -200,7 +203,8 @@ impl Load {
     /// Connects to the node that currently has the address. Panics if that node refuses the client.
     async fn connect(&self, client: &Client) -> (Session, Tree) {
         loop {
-            let node = self.node.load(SeqCst);
+            let node =
+                wait::until!(Some(self.node.load(SeqCst)).filter(|node| *node != NOWHERE), "the address");
             let (address, share) = &self.nodes[node];
             let connect = async {
                 let session = client.connect(*address).await?;
@@ -310,4 +314,73 @@ async fn under_load_samba_is_updated_node_by_node_to_a_known_and_then_to_an_unkn
         let file = cluster.site().share_dir().join(format!("file{number}"));
         assert_eq!(fs::read(file).unwrap(), last.to_le_bytes());
     }
+}
+
+/// Follows "With clusterd" in `upgrade.md`, from the installed Samba to another.
+async fn update_with_clusterd(site: harness::cluster::Site, new: SambaTools) {
+    let mut options = site.options(PROGRAM.into(), SambaTools::find().unwrap());
+    options.smbd.global_options.push(("smb3 directory leases".to_owned(), "no".to_owned()));
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let others = Vec::from_iter(cluster.file_servers().skip(1));
+    let load = Arc::new(Load {
+        nodes: cluster.file_servers().map(|node| (cluster.smb_address(node), cluster.share(node))).collect(),
+        node: AtomicUsize::new(1),
+        writes: Default::default(),
+        reclaimed: AtomicU64::new(0),
+        lost: AtomicU64::new(0),
+        is_over: AtomicBool::new(false),
+    });
+    let writer = |number| Arc::clone(&load).write(Client::new(cluster.credentials()), number);
+    let writers = futures::future::join_all((0..load.writes.len()).map(writer).collect::<Vec<_>>());
+    let update = async |cluster: &mut Cluster, node: usize| {
+        cluster.smbd_mut(node).stop().await.unwrap();
+        cluster.kill_clusterd(node);
+        cluster.smbd_mut(node).install(new.clone());
+    };
+    let updates = async {
+        load.progress().await;
+        load.node.store(0, SeqCst);
+        for &node in &others {
+            cluster.run(node, &["nodes", "drain", &node_id(node).to_string(), "--force"]).await.unwrap();
+            update(&mut cluster, node).await;
+            cluster.undrain(node).await.unwrap();
+        }
+        load.progress().await;
+        let began = Instant::now();
+        load.node.store(NOWHERE, SeqCst);
+        update(&mut cluster, 0).await;
+        for &node in &others {
+            cluster.start_smbd(node).await.unwrap();
+        }
+        load.node.store(1, SeqCst);
+        load.progress().await;
+        eprintln!("the clients have paused for {:?}", began.elapsed());
+        cluster.start_smbd(0).await.unwrap();
+        cluster.wait_for_protection(0).await.unwrap();
+        load.is_over.store(true, SeqCst);
+    };
+    let (written, ()) = timeout(HUNG_AFTER, async { tokio::join!(writers, updates) }).await.unwrap();
+    assert_eq!((load.reclaimed.load(SeqCst), load.lost.load(SeqCst)), (2 * load.writes.len() as u64, 0));
+    for (number, last) in written.into_iter().enumerate() {
+        let file = cluster.site().share_dir().join(format!("file{number}"));
+        assert_eq!(fs::read(file).unwrap(), last.to_le_bytes());
+    }
+}
+
+#[test(OtherSambas, Long)]
+async fn under_load_the_pair_gets_another_version_of_samba_and_keeps_its_handles() {
+    update_with_clusterd(harness::cluster::Site::Pair, samba()).await;
+}
+
+#[test(OtherSambas, Long)]
+async fn under_load_the_cluster_gets_another_version_of_samba_and_keeps_its_handles() {
+    update_with_clusterd(harness::cluster::Site::Cluster, samba()).await;
+}
+
+/// Even a security fix changes the version that Samba compares between the nodes.
+#[test(Samba, Ci)]
+async fn under_load_the_pair_gets_a_security_fix_of_samba_and_keeps_its_handles() {
+    let version = samba().version().unwrap();
+    let fixed = samba().with_text(&version, &format!("{}9{}", &version[..5], &version[6..])).unwrap();
+    update_with_clusterd(harness::cluster::Site::Pair, fixed).await;
 }

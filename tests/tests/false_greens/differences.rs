@@ -62,7 +62,7 @@ async fn paths_that_differ_only_in_their_variables_or_in_the_host_name_are_found
     // The text is the same on all nodes, but real nodes have different host names.
     (0..cluster.len()).for_each(|node| set_path(&cluster, node, "%h"));
     until_red(&mut cluster, 0, &["[users] has %h in its path"]).await;
-    let check = cluster.holdfast(0, &["samba", "check"]).output().unwrap().stdout;
+    let check = cluster.holdfast(0, &["doctor"]).output().unwrap().stdout;
     let check = String::from_utf8_lossy(&check);
     assert!(check.contains("[users] has %h in its path"), "{check}");
 
@@ -71,7 +71,7 @@ async fn paths_that_differ_only_in_their_variables_or_in_the_host_name_are_found
         cluster.smbd(node).configure("[users]\navailable = no\n").unwrap();
     }
     cluster.wait_for_protection(0).await.unwrap();
-    let check = cluster.holdfast(0, &["samba", "check"]).output().unwrap().stdout;
+    let check = cluster.holdfast(0, &["doctor"]).output().unwrap().stdout;
     let check = String::from_utf8_lossy(&check);
     assert!(check.contains("every protected share can give durable handles"), "{check}");
 }

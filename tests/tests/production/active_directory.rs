@@ -57,7 +57,7 @@ fn with_clusterd_a_changed_machine_password_survives_a_power_cut() {
         let dir = tempfile::tempdir().unwrap();
         let mut domain = Domain::boot(dir.path());
         domain.follow("Join");
-        domain.install_holdfast(dir.path(), "all-active.md", "Set up");
+        domain.install_holdfast(dir.path(), "pair.md", "Set up");
         domain.follow("Change the machine password");
         let [files1, files2, vote] = &domain.machines;
         vote.run("test ! -e /etc/holdfast/clusterd.key");

@@ -1,7 +1,7 @@
 //! Holdfast with the real programs that surround it in production. `make search` runs these tests.
 //!
-//! Each test is `Manual`, and declares its `Packages`, which `tests/production/install` installs. Servers run
-//! on the machines of [`crate::booted`].
+//! Most tests are `Manual`. Each declares its `Packages`, which `tests/production/install` installs. Servers
+//! run on the machines of [`crate::booted`].
 
 mod active_directory;
 pub(crate) mod browser;

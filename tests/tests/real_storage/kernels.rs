@@ -115,7 +115,7 @@ impl<'a> Guests<'a> {
             0,
             &format!(
                 "mkdir -pm 777 /srv/data/share; sync; cd /etc/holdfast
-             holdfast init --name files1 --address {one} --profile vm --no-start >{dir}/tokens
+             holdfast init --topology separate --name files1 --address {one} --profile vm --no-start >{dir}/tokens
              grep '^kind = .{kind}.' holdfast.toml
              sed -i 's/^node_down_after_ms.*/node_down_after_ms = {TIMEOUT_MS}/' node.toml
              sed -i 's/^# fence_timeout_ms.*/fence_timeout_ms = 120000/' holdfast.toml

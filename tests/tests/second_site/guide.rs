@@ -120,6 +120,10 @@ fn a_share_moves_to_the_remote_node_and_back_and_survives_the_loss_of_the_main_s
         assert!(connect(&client, sites.hosts()[0], PROJECTS).await.is_err() && writers.count(0) == 0);
         drop(writers);
         sites.cluster.0.wait_for_warning(0, "--overwrite").await.unwrap();
+        // Consent lasts only for one attempt.
+        let hook = write_hook(&sites.cluster.0, 0, "10-fails", r#"[ "$1" != sync ]"#);
+        sites.run(0, "shares sync projects --overwrite").await.unwrap_err();
+        fs::remove_file(hook).unwrap();
         for refused in ["shares sync projects", "shares move projects files1 --force"] {
             assert!(sites.run(0, refused).await.unwrap_err().contains("--overwrite"));
         }
@@ -161,9 +165,17 @@ fn a_copy_is_not_overwritten_from_other_storage_nor_by_a_node_that_is_cut_off() 
         });
         assert!(failed.is_err() && !shim_protocol::proc_stat::lives(hook), "the hook has outlived its job");
 
-        // A machine without the node's data may lack its copy too.
         sites.cluster.0.kill(REMOTE).unwrap();
         sites.cluster.0.rejoin(REMOTE);
+        sites.start_all().await;
+        fs::remove_file(&pid).unwrap();
+        let mut sync = sites.cluster.0.holdfast(0, &["shares", "sync", PROJECTS, "files3"]).spawn().unwrap();
+        let hook = wait::until!(fs::read_to_string(&pid).unwrap_or_default().trim().parse(), "the hook");
+        sites.cluster.0.kill(REMOTE).unwrap();
+        wait::until!(!shim_protocol::proc_stat::lives(hook), "the end of the hook with its sidecar");
+        wait::until!(sync.try_wait().unwrap(), "the end of the command");
+
+        // A machine without the node's data may lack its copy too.
         fs::remove_file(data_dir(&sites.cluster.0, REMOTE).join("placements")).unwrap();
         sites.start_all().await;
         let refusal = sites.run(0, "shares move projects files3 --disaster").await.unwrap_err();
@@ -189,21 +201,23 @@ fn linux_follows_a_forced_move_under_a_writer_and_finds_every_acknowledged_byte(
             guest
                 .sh(&format!(
                     r#"python3 -c "
-import itertools, os
+import itertools, os, time
 file = os.open('{mount}/{file}', os.O_WRONLY | os.O_CREAT | os.O_SYNC)
 for number in itertools.count():
     os.write(file, b'%d\n' % number)
-    print(number, flush=True)" >/run/acknowledged 2>/dev/null & echo $! >/run/writer"#
+    print(number, flush=True)
+    time.sleep(0.01)" >/run/acknowledged 2>/dev/null & echo $! >/run/writer"#
                 ))
                 .await
                 .unwrap();
             wait::until!(guest.sh("test -s /run/acknowledged").await, "the first write");
             sites.run(0, &format!("shares move {PROJECTS} {node} --force")).await.unwrap();
-            let follows = format!("mount -o remount {mount}; echo >{mount}/at-{node}");
+            // The old site refuses the writer from now on.
+            let stop = "kill -KILL $(cat /run/writer) || true; cat /run/acknowledged";
+            let acknowledged = guest.sh(stop).await.unwrap();
+            let follows = format!("mount -i -o remount {mount}; echo >{mount}/at-{node}");
             wait::until!(guest.sh(&follows).await, "the client at {node}");
             assert!(sites.copies[site].join(format!("at-{node}")).exists());
-            let stop = "writer=$(cat /run/writer); kill $writer || true; cat /run/acknowledged";
-            let acknowledged = guest.sh(stop).await.unwrap();
             let found = guest.sh(&format!("cat {mount}/{file}")).await.unwrap();
             assert!(found.starts_with(&acknowledged), "{} of {} bytes", found.len(), acknowledged.len());
         }

@@ -162,10 +162,13 @@ pub(super) async fn connect(client: &Client, host: IpAddr, share: &str) -> Resul
     session.tree_connect(&format!(r"\\{host}\{share}")).await
 }
 
+/// The name of each file, and the number of its records.
+type Written = Mutex<Vec<(String, u64)>>;
+
 /// A client at each site that writes whenever it is let in, whatever DFS says.
 pub(super) struct Writers {
-    /// For each site: the name of a file, and how many of its records were acknowledged.
-    written: [Arc<Mutex<Vec<(String, u64)>>>; 2],
+    /// What each site has acknowledged.
+    written: [Arc<Written>; 2],
     _tasks: [AbortOnDropHandle<()>; 2],
 }
 
@@ -185,7 +188,7 @@ impl Writers {
         Self { written, _tasks }
     }
 
-    async fn write(client: &Client, host: IpAddr, written: &Mutex<Vec<(String, u64)>>) -> anyhow::Result<()> {
+    async fn write(client: &Client, host: IpAddr, written: &Written) -> anyhow::Result<()> {
         static FILES: AtomicU64 = AtomicU64::new(0);
         const PATIENCE: Duration = Duration::from_secs(3);
         let share = timeout(PATIENCE, connect(client, host, PROJECTS)).await??;

@@ -57,8 +57,8 @@ impl HandOver {
     }
 
     /// Chooses the best successor for this leader among the nodes that `is_wanted` accepts. The successor
-    /// must be a reachable voter, must have nearly the whole log, and must not be drained or stalled. A remote
-    /// node is the last choice.
+    /// must be a reachable voter, must have nearly the whole log, and must not be drained or stalled. A
+    /// remote node is the last choice.
     pub(crate) fn successor(&self, is_wanted: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let newest = self.applied.read(State::applied)?.index;
         let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable && !peer.is_stalled);

@@ -25,8 +25,9 @@ use statedb::State;
 use steering::public_addresses::ClusterAddresses;
 use support::config::Problems;
 use support::os;
+use tokio::net::TcpStream;
 use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use toml::{Table, Value};
 use tonic::{Code, Status};
 use tracing::warn;
@@ -41,6 +42,9 @@ use crate::node_file::NodeFile;
 
 /// How often the membership is compared with `node.toml`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a node tries to reach a machine that is about to join.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 struct Admission {
     config: Arc<Config>,
@@ -148,9 +152,15 @@ impl Admission {
         let who = format!("token {}", token.id());
         let is_file_server = request.is_file_server;
         if request.is_preview {
-            ensure!(is_file_server, "a voter does not get the settings of the file servers");
-            let preview = Box::new(self.blocking(preview).await?);
-            audit::changing(&who, "a request for the settings of the file servers", "sent");
+            let mut preview =
+                Box::new(if is_file_server { self.blocking(preview).await? } else { Preview::default() });
+            if let Some(Applicant { address, .. }) = &request.applicant {
+                preview.unreachable = match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
+                    Ok(connected) => connected.err().map(|error| error.to_string()),
+                    Err(_) => Some("no answer".to_owned()),
+                };
+            }
+            audit::changing(&who, "a request for the checks before a join", "sent");
             return Ok(Grant { preview: Some(preview), ..Grant::default() });
         }
         let grant = if is_file_server { self.blocking(grant_with_key).await? } else { Grant::default() };
@@ -318,7 +328,7 @@ fn preview(config: &Config) -> anyhow::Result<Preview> {
     let Inspection { facts, unchecked, .. } = samba.as_ref().map(Inspection::of).unwrap_or_default();
     let conf = samba.and_then(|it| samba::config::SambaConfig::read_quickly(&it.testparm, &it.smb_conf).ok());
     let is_all_active = conf.is_some_and(|conf| conf.shares_opens());
-    Ok(Preview { node_id: config.node.id, configuration, facts, unchecked, is_all_active })
+    Ok(Preview { node_id: config.node.id, configuration, facts, unchecked, is_all_active, unreachable: None })
 }
 
 /// Builds the part of the `Welcome` message that depends only on the role of the joining machine.

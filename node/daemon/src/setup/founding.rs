@@ -26,10 +26,12 @@ pub enum Topology {
     AllActive,
     /// One node at a time serves a share, as on DRBD or a SAN. The nodes share users and secrets.
     ActivePassive,
-    /// Holdfast leaves Samba's existing topology unchanged. That is either a set of separate servers that
-    /// each have their own users, or a CTDB cluster.
+    /// One node at a time serves a share. Each has its own users and secrets.
     #[default]
-    Unchanged,
+    #[value(alias = "unchanged")]
+    Separate,
+    /// CTDB goes on sharing Samba's databases, and Holdfast runs beside it.
+    BesideCtdb,
     /// The nodes run an SMB server other than Samba, which calls Holdfast's gRPC API.
     Grpc,
 }
@@ -182,6 +184,29 @@ impl Founding {
         // incomplete setup.
         self.node_file.save(&config.path)
     }
+}
+
+/// Gives the configuration at `path` the kind of storage in `section`, whose lines include the header. Other
+/// settings are kept.
+///
+/// # Errors
+///
+/// Fails if the file cannot be read or written, or if the result would be invalid.
+pub fn replace_storage(path: &Path, section: &[String]) -> anyhow::Result<()> {
+    let text = read_if_there(path)?.unwrap_or_default();
+    let mut lines = Vec::from_iter(text.lines());
+    let has = |lines: &[&str], key: &str| lines.iter().position(|line| line.starts_with(key));
+    let new = section.iter().map(String::as_str);
+    match has(&lines, "kind = ") {
+        Some(kind) => {
+            let keeps_mounts = has(&lines, "mounts = ").is_some();
+            lines.splice(kind..=kind, new.skip(1).filter(|line| !keeps_mounts || line.starts_with("kind")));
+        }
+        None => lines.extend(new),
+    }
+    let text = lines.join("\n") + "\n";
+    Config::parse(path, &text, NodeFile::load(path)?)?;
+    support::files::rewrite(path, text.as_bytes()).with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// The path of the file that reserves a node id for a file server. It is kept with the CA rather than in the

@@ -50,6 +50,13 @@ impl Secret {
         Ok(Self(Salt::new(HKDF_SHA256, SALT.as_bytes()).extract(text.as_bytes())))
     }
 
+    /// A hash of a user's password, in hexadecimal. Without the secret, it does not help to guess the
+    /// password.
+    #[must_use]
+    pub fn hash_of_password(&self, user: &str, password: &str) -> String {
+        data_encoding::HEXLOWER.encode(&self.key(&format!("password\0{user}\0{password}")))
+    }
+
     fn key(&self, purpose: &str) -> [u8; 32] {
         let mut key = [0; 32];
         let filled = self.0.expand(&[purpose.as_bytes()], HKDF_SHA256).and_then(|bytes| bytes.fill(&mut key));

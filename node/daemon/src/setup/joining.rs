@@ -93,27 +93,38 @@ pub fn own_address(token: &Token) -> anyhow::Result<IpAddr> {
 }
 
 /// Asks the cluster what a new file server has to match. Also returns the `[samba]` section that this machine
-/// would have after a join. Nothing is changed, and the token stays usable.
+/// would have after a join. The cluster tries to connect to `address`, if that is given. Nothing is changed,
+/// and the token stays usable.
 ///
 /// # Errors
 ///
 /// Fails if the server does not match the token or refuses it, or if the configuration cannot be parsed.
-pub async fn preview(path: &Path, token: &Token) -> anyhow::Result<(Preview, Option<SambaConfig>)> {
+pub async fn preview(
+    path: &Path,
+    token: &Token,
+    address: Option<&str>,
+) -> anyhow::Result<(Preview, Option<SambaConfig>)> {
+    let applicant =
+        |address: &str| Applicant { name: "preview".into(), address: address.into(), public_key: [0; 65] };
     let request = Request {
         secret: token.secret,
         is_file_server: token.is_file_server,
         attempt: Secret([0; 32]),
-        applicant: None,
+        applicant: address.map(applicant),
         is_preview: true,
     };
     let preview = *send(token, &request).await?.preview.context("the response has no preview")?;
+    if !token.is_file_server {
+        return Ok((preview, None));
+    }
     let text = read_if_there(path)?.unwrap_or_else(|| preview.configuration.clone());
     let config: Config = toml::from_str(&text).context("the configuration cannot be parsed")?;
     Ok((preview, config.samba))
 }
 
 /// Joins the cluster with this name and address (`host:port`), and writes all of the node's files. A
-/// `remote` node has storage of its own. An existing configuration at `path` is kept. The call can be repeated safely until [`finish`] is called.
+/// `remote` node has storage of its own. An existing configuration at `path` is kept. The call can be
+/// repeated safely until [`finish`] is called.
 ///
 /// # Errors
 ///

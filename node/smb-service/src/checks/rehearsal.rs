@@ -485,9 +485,7 @@ impl Rehearser<'_> {
         };
         Some(match clients.find(lacks_route) {
             Some(client) => format!("it has no route to a client: see `ip route get {client}`"),
-            None if !self.has_databases => {
-                "it cannot open Samba's databases: run `holdfast samba check`".into()
-            }
+            None if !self.has_databases => "it cannot open Samba's databases: run `holdfast doctor`".into(),
             None if self.hanging.processes.len() >= HANGING_MAX => {
                 "its rehearsals hang: check the storage".into()
             }

@@ -21,7 +21,7 @@ impl Clusterd {
             Condition::Running(status) => status,
             Condition::Unknown => return Some(Topic::Clusterd.finding("it is connecting to its clusterd")),
             Condition::Dead => {
-                let text = "its clusterd is not running, so Samba cannot start: see `systemctl status holdfast-clusterd`";
+                let text = "its clusterd is not running, so Samba cannot start: see the log of clusterd";
                 return Some(Topic::Clusterd.finding(text));
             }
         };

@@ -232,6 +232,7 @@ pub(crate) fn report(shares: &Shares, dfs: Option<&DfsConfig>, share: &ShareName
     let links = links.filter(|(_, link)| ShareName::new(link.share()) == *share);
     let targets = links.flat_map(|(dfs, link)| dfs.servers.iter().filter(|server| link.leads_to(server)));
     ShareReport {
+        directory: own.as_ref().map(ToString::to_string),
         obstacle: directory_of(shares, share).err().or(overlap),
         dfs_hosts: targets.map(|server| (server.node, server.host.clone())).collect(),
     }

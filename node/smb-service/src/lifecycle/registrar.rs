@@ -701,7 +701,7 @@ fn mixed_clustering(node: NodeId) -> String {
 /// list is empty.
 fn without_hooks(unbound: &str) -> Option<Finding> {
     let text = format!(
-        "smbd does not call {unbound} of libholdfast_tdb.so, so it grants no durable handles: put that library first in LD_PRELOAD, and run `holdfast samba check`"
+        "smbd does not call {unbound} of libholdfast_tdb.so, so it grants no durable handles: put that library first in LD_PRELOAD, and run `holdfast doctor`"
     );
     (!unbound.is_empty()).then(|| Topic::Library.finding(text))
 }

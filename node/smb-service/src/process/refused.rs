@@ -41,9 +41,7 @@ pub(crate) enum Refused {
     #[error("cannot decode an oplock break message; is it from another version of smbd?")]
     Message,
     /// The VFS module has not seen the CREATE of the open.
-    #[error(
-        "smbd has granted a durable open without the VFS module of the library; run `holdfast samba check`"
-    )]
+    #[error("smbd has granted a durable open without the VFS module of the library; run `holdfast doctor`")]
     NoTreeConnect,
     /// Samba does not call all interposed functions, so the shim would miss changes of the open.
     #[error("smbd bypasses some functions of the preloaded library; see `holdfast status`")]

@@ -69,7 +69,7 @@ impl Flaw {
             Self::NotPreloaded | Self::NoRunDir => {
                 "`systemctl enable holdfast`, then restart smbd; without systemd, start it with LD_PRELOAD and HOLDFAST_RUN_DIR"
             }
-            Self::NotLoaded => "`holdfast samba check` says why the loader ignores it",
+            Self::NotLoaded => "`holdfast doctor` says why the loader ignores it",
             Self::OtherRunDir { .. } => "give smbd the directory of [samba] run_dir in HOLDFAST_RUN_DIR",
         }
     }

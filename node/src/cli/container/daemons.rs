@@ -14,6 +14,7 @@ use tracing::{info, warn};
 
 use super::environment::Environment;
 use super::image::{Image, check_smb_conf, read_smb_conf};
+use super::passwords::{self, Passwords};
 use super::processes::Processes;
 use super::{local_status, own_entry, retry};
 
@@ -113,7 +114,18 @@ impl Daemons<'_> {
                 self.keep_running(Daemon::Winbindd(program), samba, stop).await;
             }
         };
-        tokio::join!(run_winbindd, self.keep_running(Daemon::Smbd, samba, stop));
+        let Environment { passwords, secret, .. } = self.environment;
+        let mut passwords = passwords.as_deref().map(|directory| Passwords::new(directory, secret));
+        if let Some(passwords) = &mut passwords {
+            stop.run_until_cancelled(passwords.apply_changed()).await;
+        }
+        let follow_passwords = stop.run_until_cancelled(async {
+            while let Some(passwords) = &mut passwords {
+                sleep(passwords::INTERVAL).await;
+                passwords.apply_changed().await;
+            }
+        });
+        tokio::join!(run_winbindd, follow_passwords, self.keep_running(Daemon::Smbd, samba, stop));
         Ok(())
     }
 

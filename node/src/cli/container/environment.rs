@@ -25,12 +25,13 @@ Environment (see docs/operating/entry-point.md):
   HOLDFAST_SECRET_FILE  A file that contains the secret, as an alternative to HOLDFAST_SECRET.
   HOLDFAST_PEERS        The founding nodes: [NAME=]HOST[:PORT], separated by commas.
   HOLDFAST_ADDRESS      This node's [NAME=]HOST[:PORT]. The default is derived from the host name.
-  HOLDFAST_TOPOLOGY     all-active (the default), active-passive or unchanged.
+  HOLDFAST_TOPOLOGY     all-active (the default), active-passive or separate.
   HOLDFAST_STORAGE, HOLDFAST_PROFILE, HOLDFAST_CLUSTER
                         Equivalent to --storage, --profile and --cluster in `holdfast init`.
   HOLDFAST_LOG          The log filter. Defaults to info.
   HOLDFAST_DAEMONS      smbd (the default), or smbd,winbindd.
   HOLDFAST_PREPARE      A shell command that has to succeed before Samba starts.
+  HOLDFAST_PASSWORDS    A directory with a file for each user, which has the password.
   HOLDFAST_UI           The ADDRESS:PORT on which to serve the web UI.
   HOLDFAST_SHIM         The library that smbd preloads.";
 
@@ -53,6 +54,7 @@ pub(super) struct Environment {
     pub(super) log: String,
     pub(super) has_winbindd: bool,
     pub(super) prepare: Option<String>,
+    pub(super) passwords: Option<PathBuf>,
     pub(super) ui: Option<SocketAddr>,
     pub(super) shim: Option<PathBuf>,
 }
@@ -89,6 +91,10 @@ impl Environment {
             log: log.unwrap_or_else(|| "info".to_owned()),
             has_winbindd: variable("HOLDFAST_DAEMONS", has_winbindd)?.unwrap_or(false),
             prepare: variable("HOLDFAST_PREPARE", |command| Ok(command.to_owned()))?,
+            passwords: variable("HOLDFAST_PASSWORDS", |path| {
+                fs::read_dir(path).with_context(|| format!("cannot read the directory {path}"))?;
+                Ok(path.into())
+            })?,
             ui: variable("HOLDFAST_UI", |text| {
                 text.parse().context("write ADDRESS:PORT, as in 0.0.0.0:8400")
             })?,

@@ -50,7 +50,7 @@ impl Image {
         ensure!(build.status.success(), "`{} -b` has failed: {}", smbd.display(), last_lines(build));
         ensure!(
             !has_clusterd || String::from_utf8_lossy(&build.stdout).contains("CLUSTER_SUPPORT"),
-            "{} was built without cluster support: use another image, or set HOLDFAST_TOPOLOGY=unchanged",
+            "{} was built without cluster support: use another image, or set HOLDFAST_TOPOLOGY=separate",
             smbd.display()
         );
         let shim = environment.shim.clone().unwrap_or_else(default_shim);

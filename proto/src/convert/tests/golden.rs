@@ -228,6 +228,7 @@ pub(super) fn job() -> statedb::Job {
         from: Some(OWNER),
         to: Owner { node: NodeId(3), incarnation: Incarnation(4) },
         addresses: [public_address()].into(),
+        directories: [Directory::new("/srv/data")].into(),
         pins: true,
         force: true,
         overwrite: true,
@@ -239,7 +240,13 @@ pub(super) fn job() -> statedb::Job {
 fn placement() -> statedb::Placement {
     let copy = statedb::DelayedCopy { synced_unix_ms: Some(153), is_replaceable: true };
     let copies = [(statedb::Site(4), copy)].into();
-    statedb::Placement { site: statedb::Site(3), pinned: Some(OWNER), copies, job: Some(job()) }
+    statedb::Placement {
+        site: statedb::Site(3),
+        pinned: Some(OWNER),
+        copies,
+        directories: job().order.directories,
+        job: Some(job()),
+    }
 }
 
 fn placement_changes() -> Named<PlacementChange> {

@@ -270,8 +270,7 @@ fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) ->
     // SAFETY: the function accepts any share number.
     if !(conn.grants_durable_handles() && unsafe { smbd::lp_oplocks(conn.share_number()) }) {
         return Err(
-            "its client gets no durable handles: run `holdfast samba check`, and read each \"include\""
-                .into(),
+            "its client gets no durable handles: run `holdfast doctor`, and read each \"include\"".into()
         );
     }
     if is_vetoed(conn, &job.path) {

@@ -191,7 +191,8 @@ impl Gate {
     /// not serve the share then.
     pub(crate) async fn wait_while_moving(&self, share: &ShareName) -> Option<GateDecision> {
         self.why_not_here(share)?;
-        // A refused client reconnects at once. Also, this replica may not know yet that the share has arrived.
+        // A refused client reconnects at once. Also, this replica may not know yet that the share has
+        // arrived.
         tokio::time::sleep(REFUSAL_PAUSE).await;
         let has_arrived = async {
             self.replica.caught_up().await;

@@ -44,7 +44,14 @@ impl OpsService {
     ) -> Result<pb::MoveShareResponse, Status> {
         let share = &ShareName::new(&request.share);
         let mut plan = self.plan(share, request).await?;
-        if self.has_nothing_to_do(&plan) {
+        let is_there = self.has_nothing_to_do(&plan);
+        let is_known = plan.verdict.shares.iter().any(|status| status.share == share.as_str());
+        if request.share.is_empty() || (is_there && !is_known) {
+            return Err(Status::not_found(format!(
+                "there is no protected share \"{share}\": see `holdfast shares`"
+            )));
+        }
+        if is_there {
             return Ok(pb::MoveShareResponse { is_there: true, ..plan.response });
         }
         let from = plan.order.from.map(|from| from.node).filter(|_| plan.order.kind != JobKind::Disaster);
@@ -60,10 +67,13 @@ impl OpsService {
                 return Err(refusal(format!("node {node}: {why}")));
             }
         }
+        let directories =
+            reports.iter().filter_map(|(_, report)| report.share.as_ref()?.directory.as_deref());
+        plan.order.directories = directories.map(statedb::Directory::new).collect();
+        self.check_clients_can_follow(&mut plan, &reports)?;
         self.raft
             .read(|state| state.check_job(share, &plan.order))
             .map_err(|why| refusal(why.to_string()))?;
-        self.check_clients_can_follow(&mut plan, &reports)?;
         match plan.order.kind {
             JobKind::Sync => {}
             JobKind::Move => self.list_open_files(&mut plan, reports.get(1).map(|(_, report)| report)).await,
@@ -119,6 +129,7 @@ impl OpsService {
                 from: state.assigned_node(share).or_else(from),
                 to,
                 addresses: BTreeSet::new(),
+                directories: BTreeSet::new(),
                 pins: false,
                 force: request.force,
                 overwrite: request.overwrite,
@@ -260,7 +271,7 @@ impl OpsService {
         plan.response.open_files = Some(pb::NonDurableOpens { number: count, some: files });
     }
 
-    fn describe_disaster(&self, Plan { share, order, current, site, response, .. }: &mut Plan<'_>) {
+    fn describe_disaster(&self, Plan { share, order, site, response, .. }: &mut Plan<'_>) {
         let placement = self.raft.read(|state| state.placement(share).cloned()).unwrap_or_default();
         response.synced_unix_ms = placement.copies.get(site).and_then(|copy| copy.synced_unix_ms);
         match response.synced_unix_ms {
@@ -275,9 +286,9 @@ impl OpsService {
         };
         if let Some(from) = order.from.filter(runs) {
             let node = from.node;
-            response
-                .warnings
-                .push(format!("node {node} at {current} runs: without --disaster, no change is lost"));
+            response.warnings.push(format!(
+                "node {node} runs, and has the current copy: without --disaster, no change is lost"
+            ));
         }
     }
 }
