@@ -201,7 +201,7 @@ fn a_restart_of_the_sidecar_keeps_smbd_and_a_stop_gets_no_machine_rebooted() {
         for machine in &machines[..2] {
             machine.run(&format!(
                 r#"cd /etc/holdfast; umask 077; mkdir fence; echo agent={agent:?} | tee fence/files1 fence/files2
-                printf '[storage]\nkind = "fence-agent"\nfence_after_ms = 0\n' >>holdfast.toml
+                sed -i 's/^kind = .*/kind = "fence-agent"\nfence_after_ms = 0/' holdfast.toml
                 systemctl restart holdfast"#
             ));
         }
@@ -251,7 +251,10 @@ pub(crate) fn with_addresses(test: impl Future<Output = ()>) {
     // Also add a spare address. The test moves a machine to that address when it follows the guide's section
     // "Change an address".
     let addresses = MACHINES.iter().map(|(_, address)| *address).chain(["192.0.2.4"]);
-    let addresses: String = addresses.map(|address| format!("ip address add {address}/24 dev lo;")).collect();
+    // Without the route, a client would have the address of its server, which every node has here too.
+    let add =
+        |it| format!("ip address add {it}/24 dev lo; ip route replace local {it} dev lo src 127.0.0.1;");
+    let addresses: String = addresses.map(add).collect();
     shell(&format!("ip link set lo up; {addresses}"));
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     runtime.block_on(test);

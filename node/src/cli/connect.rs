@@ -93,7 +93,7 @@ pub(super) async fn connect_to_socket(path: &Path) -> anyhow::Result<Connection>
     };
     let is_denied = connected.as_ref().is_err_and(|error| has_kind(error, io::ErrorKind::PermissionDenied));
     let channel = connected.with_context(|| match super::last_exit::read(path).filter(|_| !is_denied) {
-        Some(note) => format!("the sidecar of this machine does not run ({note}); cannot connect to {address}"),
+        Some(note) => format!("cannot connect to the sidecar of this machine at {address}: {note}"),
         None => format!(
             "cannot connect to the sidecar of this machine at {address}; is `holdfast run` running, and are you root or in the group holdfast?"
         ),

@@ -73,6 +73,9 @@ impl<'a> Cluster<'a> {
         };
         let (outlook, tolerance) =
             if row.is_local { (Outlook::Local, 0) } else { self.outlook(&entries, &elsewhere, &fronts) };
+        // A volume that moves is absent too while it has no clients. A difference between the nodes counts.
+        let differs = entries.iter().any(|(_, cells)| cells.refutes(&[Obligation::Match]));
+        let is_forgotten = row.is_absent && !differs;
         let (opens, surviving) = row.census.map_or((0, 0), |census| (census.opens, census.surviving));
         Answer {
             status: ShareStatus {
@@ -87,7 +90,7 @@ impl<'a> Cluster<'a> {
             },
             tolerance: u32::try_from(tolerance).unwrap_or(u32::MAX),
             waits,
-            is_exception: row.is_local || ((row.is_broken || row.is_absent) && opens == 0),
+            is_exception: row.is_local || ((row.is_broken || is_forgotten) && opens == 0),
         }
     }
 
