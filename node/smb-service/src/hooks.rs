@@ -564,7 +564,7 @@ mod tests {
         let take_over = HookEvent::TakeOver(ShareName::new("My Data"), Incarnation(1));
         let deadline = Instant::now() + HOOK_TIMEOUT;
         let output = run(&path, &take_over.arguments(), deadline, NodeId(2)).await;
-        assert_eq!(output, Ok("takeover my data at 2\nno".to_owned()));
+        assert_eq!(output, Ok("no\ntakeover my data at 2".to_owned()));
         let node_down = HookEvent::NodeDown(NodeId(3)).arguments();
         let Failure { reason, output } = run(&path, &node_down, deadline, NodeId(2)).await.unwrap_err();
         assert_eq!((reason.as_str(), output.as_str()), ("exit status: 1", "node-down 3 at 2\nno"));
