@@ -420,8 +420,7 @@ impl SambaConfig {
             shares.filter_map(|share| Some((&share.name, share.fixed_directory()?)))
         };
         located(true).filter_map(move |(unprotected, one)| {
-            let (protected, _) =
-                located(false).find(|(_, other)| one.contains(other) || other.contains(&one))?;
+            let (protected, _) = located(false).find(|(_, other)| one.overlaps(other))?;
             Some(Overlap { unprotected, protected })
         })
     }

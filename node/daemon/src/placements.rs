@@ -72,7 +72,10 @@ pub(crate) async fn keep(parts: Arc<Parts>) {
         match result {
             Ok(()) => saved = Some(placements),
             Err(error) => {
-                warn!(error = format!("{error:#}"), "cannot save the placements of the shares; retrying");
+                warn!(
+                    error = format!("{error:#}"),
+                    "cannot save which site has the current copy of each share; retrying"
+                );
                 sleep(10 * RETRY_INTERVAL).await;
             }
         }

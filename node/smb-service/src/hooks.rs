@@ -40,7 +40,7 @@ const FAILOVER_HOOK_TIMEOUT: Duration = Duration::from_secs(12);
 /// The total time allowed for the `sync` hooks. The first copy of a large share takes days.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
-/// The last line of output of a `sync` hook that has made a copy. A hook that ignores the event exits with 0
+/// The line that a `sync` hook prints when it has made its copy. A hook that ignores the event exits with 0
 /// too, and that must not count as a copy.
 const SYNCED: &str = "synced";
 
@@ -499,7 +499,8 @@ async fn run(
     node: NodeId,
 ) -> Result<String, Failure> {
     let mut command = process::Command::new(program);
-    if arguments.first().is_some_and(|event| event == "sync") {
+    let is_sync = arguments.first().is_some_and(|event| event == "sync");
+    if is_sync {
         command = process::Command::new("sh");
         command.args(["-c", ENDS_WITH_SIDECAR]).arg(program);
     }
@@ -508,7 +509,8 @@ async fn run(
     let Output { status, stdout, stderr } =
         ended.map_err(|reason| Failure { reason, output: String::new() })?;
     // The end of the output is kept. It has to show the error, or else the line of a `sync` hook.
-    let output = end_of(&if status.success() { [stderr, stdout] } else { [stdout, stderr] }.concat());
+    let output =
+        end_of(&if is_sync && status.success() { [stderr, stdout] } else { [stdout, stderr] }.concat());
     if status.success() { Ok(output) } else { Err(Failure { reason: status.to_string(), output }) }
 }
 
@@ -564,7 +566,7 @@ mod tests {
         let take_over = HookEvent::TakeOver(ShareName::new("My Data"), Incarnation(1));
         let deadline = Instant::now() + HOOK_TIMEOUT;
         let output = run(&path, &take_over.arguments(), deadline, NodeId(2)).await;
-        assert_eq!(output, Ok("no\ntakeover my data at 2".to_owned()));
+        assert_eq!(output, Ok("takeover my data at 2\nno".to_owned()));
         let node_down = HookEvent::NodeDown(NodeId(3)).arguments();
         let Failure { reason, output } = run(&path, &node_down, deadline, NodeId(2)).await.unwrap_err();
         assert_eq!((reason.as_str(), output.as_str()), ("exit status: 1", "node-down 3 at 2\nno"));

@@ -40,7 +40,11 @@ fn examine(doctor: &Doctor, findings: &mut Findings) -> Result<(Severity, String
     let path = &doctor.query.target.config;
     let config = Config::load(path).and_then(|config| config.check_data_formats().map(|()| config));
     let config = config.map_err(|error| {
-        findings.problem("configuration", format!("{error:#}"), "correct that");
+        findings.problem(
+            "configuration",
+            format!("{error:#}"),
+            "correct the file or directory that it names",
+        );
         "holdfast doctor"
     })?;
     let (id, cluster) = (config.node.id, &config.cluster.name);

@@ -87,7 +87,7 @@ pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
     };
     let founding = Founding::plan(&init.machine.config, &template, own.clone(), initial)?;
     let config = &founding.config;
-    init.require_to_fit(config)?;
+    init.require_to_fit(config, init.storage)?;
     machine::listen(&own.address, config.node.listen).context("nothing was written")?;
     if let Some(samba) = &config.samba {
         init.preflight
@@ -134,7 +134,7 @@ fn correct_storage(init: &Init) -> anyhow::Result<Config> {
 
 fn resume(init: &Init, site: &Site) -> anyhow::Result<()> {
     let config = Config::load(&init.machine.config)?;
-    init.require_to_fit(&config)?;
+    init.require_to_fit(&config, init.storage)?;
     print("An earlier `holdfast init` has not finished. This one goes on with the settings of that one.")?;
     let activation = Activation::plan(&config, site, Position::First, &init.consent)?;
     activation.require_consent()?;
@@ -153,7 +153,7 @@ fn activate(config: &Config, site: &Site, activation: &Activation<'_>) -> anyhow
 
 impl Init {
     /// Whether an earlier `init` has made a cluster of one node, and only `--storage` differs now.
-    fn is_correction(&mut self) -> anyhow::Result<bool> {
+    fn is_correction(&self) -> anyhow::Result<bool> {
         if self.storage.is_none() || !daemon::setup::joining::is_member(&self.machine.config)? {
             return Ok(false);
         }
@@ -161,10 +161,7 @@ impl Init {
         if config.cluster.nodes.len() > 1 || self.storage == config.storage.as_ref().map(|it| it.kind) {
             return Ok(false);
         }
-        let storage = self.storage.take();
-        self.require_to_fit(&config)?;
-        self.storage = storage;
-        Ok(true)
+        self.require_to_fit(&config, None).map(|()| true)
     }
 
     /// Detects the storage and the local shares, prompts for the remaining choices, and prints the result.
@@ -211,9 +208,9 @@ impl Init {
         Ok(template)
     }
 
-    /// Fails if `--topology`, `--storage` or `--cluster` contradicts the configuration, because the option
-    /// would otherwise be silently ignored.
-    fn require_to_fit(&self, config: &Config) -> anyhow::Result<()> {
+    /// Fails if `--topology`, `--cluster` or the `wanted` storage contradicts the configuration, because the
+    /// option would otherwise be silently ignored.
+    fn require_to_fit(&self, config: &Config, wanted: Option<StorageKind>) -> anyhow::Result<()> {
         let is_configured = |topology: Topology| {
             topology.has_clusterd() == config.clusterd().is_ok()
                 && (topology == Topology::Grpc) == config.samba.is_none()
@@ -221,7 +218,7 @@ impl Init {
         let storage = config.storage.as_ref().map(|storage| storage.kind);
         for (what, fits) in [
             ("topology", self.topology.is_none_or(is_configured)),
-            ("storage", self.storage.is_none() || self.storage == storage),
+            ("storage", wanted.is_none() || wanted == storage),
             ("cluster", self.cluster.as_ref().is_none_or(|name| *name == config.cluster.name)),
         ] {
             let file = config.path.display();

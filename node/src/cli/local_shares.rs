@@ -50,7 +50,7 @@ impl LocalShares {
         let protected = Vec::from_iter(protected.filter_map(|(share, _)| share.fixed_directory()));
         let overlaps = |share: &ShareSection| {
             let own = share.fixed_directory();
-            own.is_some_and(|own| protected.iter().any(|other| own.contains(other) || other.contains(&own)))
+            own.is_some_and(|own| protected.iter().any(|other| own.overlaps(other)))
         };
         let mut found = Self::default();
         for (share, location) in located {

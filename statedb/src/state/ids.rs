@@ -115,6 +115,12 @@ impl Directory {
         rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
+    /// Whether the two directories have files in common, because one contains the other.
+    #[must_use]
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self.contains(other) || other.contains(self)
+    }
+
     /// The closest common ancestor of this directory and `other`.
     pub(super) fn common(&self, other: &Self) -> Self {
         let above = |path: &str| path.rfind('/').map_or(0, |slash| slash.max(1));

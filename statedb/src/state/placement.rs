@@ -123,8 +123,7 @@ impl State {
         node: NodeId,
         directories: &BTreeSet<Directory>,
     ) -> Result<(), Rejection> {
-        let meets =
-            |one: &Directory| directories.iter().any(|other| one.contains(other) || other.contains(one));
+        let meets = |one: &Directory| directories.iter().any(|other| one.overlaps(other));
         let mut met = self.placements.iter().filter(|(_, placement)| placement.directories.iter().any(meets));
         met.try_for_each(|(share, _)| match self.is_moving(share) {
             true => Err(Rejection::ShareMoving(share.clone())),

@@ -107,8 +107,7 @@ impl State {
     /// The shares in use whose directories overlap with any of `directories`.
     #[must_use]
     pub fn shares_at(&self, directories: &BTreeSet<Directory>) -> BTreeSet<ShareName> {
-        let meets =
-            |one: &Directory| directories.iter().any(|other| one.contains(other) || other.contains(one));
+        let meets = |one: &Directory| directories.iter().any(|other| one.overlaps(other));
         let leading = self.directories.iter().filter(|(_, known)| known.iter().any(meets));
         leading.map(|(share, _)| share.clone()).collect()
     }

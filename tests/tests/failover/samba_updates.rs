@@ -199,7 +199,30 @@ struct Load {
     is_over: AtomicBool,
 }
 
+/// Asserts that each client's file has the last value that was acknowledged.
+fn assert_last_writes(cluster: &Cluster, written: Vec<u64>) {
+    for (number, last) in written.into_iter().enumerate() {
+        let file = cluster.site().share_dir().join(format!("file{number}"));
+        assert_eq!(fs::read(file).unwrap(), last.to_le_bytes());
+    }
+}
+
 impl Load {
+    /// Clients whose address is at `node`.
+    fn at(cluster: &Cluster, node: usize) -> Arc<Self> {
+        Arc::new(Self {
+            nodes: cluster
+                .file_servers()
+                .map(|node| (cluster.smb_address(node), cluster.share(node)))
+                .collect(),
+            node: AtomicUsize::new(node),
+            writes: Default::default(),
+            reclaimed: AtomicU64::new(0),
+            lost: AtomicU64::new(0),
+            is_over: AtomicBool::new(false),
+        })
+    }
+
     /// Connects to the node that currently has the address. Panics if that node refuses the client.
     async fn connect(&self, client: &Client) -> (Session, Tree) {
         loop {
@@ -287,14 +310,7 @@ async fn under_load_samba_is_updated_node_by_node_to_a_known_and_then_to_an_unkn
     let known = samba();
     let mut cluster = start(SambaTools::find().unwrap()).await;
     let unknown = unknown(known.clone());
-    let load = Arc::new(Load {
-        nodes: (0..cluster.len()).map(|node| (cluster.smb_address(node), cluster.share(node))).collect(),
-        node: AtomicUsize::new(0),
-        writes: Default::default(),
-        reclaimed: AtomicU64::new(0),
-        lost: AtomicU64::new(0),
-        is_over: AtomicBool::new(false),
-    });
+    let load = Load::at(&cluster, 0);
     let writer = |number| Arc::clone(&load).write(Client::new(cluster.credentials()), number);
     let writers = futures::future::join_all((0..load.writes.len()).map(writer).collect::<Vec<_>>());
     let clients = load.writes.len() as u64;
@@ -310,10 +326,7 @@ async fn under_load_samba_is_updated_node_by_node_to_a_known_and_then_to_an_unkn
         load.is_over.store(true, SeqCst);
     };
     let (written, ()) = timeout(HUNG_AFTER, async { tokio::join!(writers, updates) }).await.unwrap();
-    for (number, last) in written.into_iter().enumerate() {
-        let file = cluster.site().share_dir().join(format!("file{number}"));
-        assert_eq!(fs::read(file).unwrap(), last.to_le_bytes());
-    }
+    assert_last_writes(&cluster, written);
 }
 
 /// Follows "With clusterd" in `upgrade.md`, from the installed Samba to another.
@@ -322,14 +335,7 @@ async fn update_with_clusterd(site: harness::cluster::Site, new: SambaTools) {
     options.smbd.global_options.push(("smb3 directory leases".to_owned(), "no".to_owned()));
     let mut cluster = Cluster::start(options).await.unwrap();
     let others = Vec::from_iter(cluster.file_servers().skip(1));
-    let load = Arc::new(Load {
-        nodes: cluster.file_servers().map(|node| (cluster.smb_address(node), cluster.share(node))).collect(),
-        node: AtomicUsize::new(1),
-        writes: Default::default(),
-        reclaimed: AtomicU64::new(0),
-        lost: AtomicU64::new(0),
-        is_over: AtomicBool::new(false),
-    });
+    let load = Load::at(&cluster, 1);
     let writer = |number| Arc::clone(&load).write(Client::new(cluster.credentials()), number);
     let writers = futures::future::join_all((0..load.writes.len()).map(writer).collect::<Vec<_>>());
     let update = async |cluster: &mut Cluster, node: usize| {
@@ -361,10 +367,7 @@ async fn update_with_clusterd(site: harness::cluster::Site, new: SambaTools) {
     };
     let (written, ()) = timeout(HUNG_AFTER, async { tokio::join!(writers, updates) }).await.unwrap();
     assert_eq!((load.reclaimed.load(SeqCst), load.lost.load(SeqCst)), (2 * load.writes.len() as u64, 0));
-    for (number, last) in written.into_iter().enumerate() {
-        let file = cluster.site().share_dir().join(format!("file{number}"));
-        assert_eq!(fs::read(file).unwrap(), last.to_le_bytes());
-    }
+    assert_last_writes(&cluster, written);
 }
 
 #[test(OtherSambas, Long)]

@@ -68,7 +68,7 @@ impl Mover {
                 None => sleep(POLL_INTERVAL).await,
             }
         };
-        info!(%share, %job, "beginning a step");
+        info!(%share, %job, "beginning a step of a share's move or synchronisation");
         let result = match job.step {
             JobStep::Prepare | JobStep::Sync => self.sync(&share, &job).await.map(Some),
             JobStep::Disconnect => self.disconnect(&incarnation, &share, &job).await.map(|()| None),
@@ -80,7 +80,7 @@ impl Mover {
         let (synced, failure) = match result {
             Ok(synced) => (synced, None),
             Err(why) => {
-                warn!(%share, %job, why, "a step has failed; the share stays where it is");
+                warn!(%share, %job, why, "a move or synchronisation has failed; the share stays where it is");
                 (None, Some(format!("node {}: {why}", replica.id()).into()))
             }
         };
@@ -116,7 +116,7 @@ impl Mover {
             lease_runs(true).await;
             tokio::select! {
                 result = self.run_hooks(event.clone()) => break result?,
-                () = lease_runs(false) => warn!(%share, "ending the sync hooks until the service lease is back"),
+                () = lease_runs(false) => warn!(%share, "the service lease has expired; killing the sync hooks, which run again after its renewal"),
             }
         }
         Ok(Synced { unix_ms, root: identity_of(directory).await? })
@@ -223,8 +223,7 @@ pub(crate) fn report(shares: &Shares, dfs: Option<&DfsConfig>, share: &ShareName
     let config = shares.config();
     let own = config.shares.iter().find(|section| section.name == *share).and_then(|it| it.fixed_directory());
     let own = own.map(resolved);
-    let meets =
-        |other: Directory| own.as_ref().is_some_and(|own| own.contains(&other) || other.contains(own));
+    let meets = |other: Directory| own.as_ref().is_some_and(|own| own.overlaps(&other));
     let others = config.shares.iter().filter(|section| section.name != *share && section.is_available);
     let mut overlapping = others.filter(|section| section.fixed_directory().map(resolved).is_some_and(meets));
     let overlap = overlapping.next().map(|other| format!("share {} has files of share {share}", other.name));

@@ -45,7 +45,7 @@ impl<'a> Passwords<'a> {
             if let Err(error) = &result
                 && self.seen.get(&user) != Some(&result)
             {
-                warn!(user, error, "cannot apply a password; retrying");
+                warn!(user, error, "cannot set an SMB password from HOLDFAST_PASSWORDS; retrying");
             }
             self.seen.insert(user, result);
         }
@@ -74,7 +74,7 @@ impl<'a> Passwords<'a> {
         }
         run(&["smbpasswd", "-s", "-a", user], &format!("{password}\n{password}\n")).await?;
         run(&["net", "registry", "setvalue", KEY, user, "sz", &hash], "").await?;
-        info!(user, "applied a new password");
+        info!(user, "set an SMB password from HOLDFAST_PASSWORDS");
         Ok(hash)
     }
 }
