@@ -8,7 +8,7 @@
 %global __provides_exclude_from ^/usr/lib/holdfast/
 
 Name:           holdfast
-Version:        0.3.0
+Version:        0.4.0
 Release:        1
 Summary:        Durable SMB handles that survive the death of their file server
 License:        MIT OR Apache-2.0
@@ -83,6 +83,9 @@ fi
 %config(noreplace) /etc/dnf/protected.d/holdfast.conf
 
 %changelog
+* Mon Jan 04 2027 The Holdfast developers <holdfast@users.noreply.github.com> - 0.4.0-1
+- Read CHANGELOG.md before the upgrade.
+
 * Fri Jan 01 2027 The Holdfast developers <holdfast@users.noreply.github.com> - 0.3.0-1
 - Read CHANGELOG.md before the upgrade.
 
