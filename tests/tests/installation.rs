@@ -213,7 +213,17 @@ fn a_restart_of_the_sidecar_keeps_smbd_and_a_stop_gets_no_machine_rebooted() {
         machines[0].until_healthy();
         assert_eq!(machines[0].run(smbd), before);
 
+        // Whether systemd's signal hits a program that the sidecar has just started is a matter of chance.
+        for _ in 0..5 {
+            machines[0].run("systemctl stop holdfast; systemctl start holdfast");
+            machines[0].until_healthy();
+        }
         machines[0].run("systemctl stop holdfast");
+        wait::blocking_until!(
+            wait::is(machines[0].run("journalctl -u holdfast"), |log| log.matches("being stopped").count()
+                == 6),
+            "a release at each stop"
+        );
         wait::let_pass("the timeout of the node", Duration::from_secs(15)).await;
         assert!(!was_rebooted());
 
