@@ -84,9 +84,19 @@ const ADD_TIMEOUT: Duration = Duration::from_secs(5);
 /// If a node could not add an address, it waits this long before it acquires the address again.
 const TRIES_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
-/// The extra time that a node waits before it acquires a free address, if that node should serve clients only
-/// as a last resort.
-const LAST_RESORT_AFTER: Duration = Duration::from_secs(5);
+/// How long a node leaves a free address to the nodes of each earlier [`Turn`].
+const TURN_LASTS: Duration = Duration::from_secs(5);
+
+/// When a node acquires a free address, if no other node has done so.
+#[derive(Clone, Copy, Debug)]
+pub enum Turn {
+    /// The node can take over, or no node is known to do better.
+    First,
+    /// The node may be unable to take over.
+    Later,
+    /// The node is known to do worse than another one.
+    Last,
+}
 
 /// How often this node probes for duplicates of its addresses.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
@@ -111,7 +121,7 @@ pub struct OwnAddresses {
     lease: Arc<ServiceLease>,
     warning: HealthWarning,
     machine: Mutex<Machine>,
-    is_last_resort: watch::Sender<bool>,
+    turn: watch::Sender<Turn>,
     /// See [`Self::settled`].
     settled: watch::Sender<Vec<IpAddr>>,
 }
@@ -175,14 +185,13 @@ impl OwnAddresses {
         lease: Arc<ServiceLease>,
     ) -> Self {
         let (warning, machine, settled) = Default::default();
-        let is_last_resort = watch::Sender::new(has_samba);
-        Self { list, has_samba, replica, lease, warning, machine, is_last_resort, settled }
+        let turn = watch::Sender::new(if has_samba { Turn::Later } else { Turn::First });
+        Self { list, has_samba, replica, lease, warning, machine, turn, settled }
     }
 
-    /// Marks this node as a last resort, or clears that mark. A last-resort node acquires a free address only
-    /// if no other node does.
-    pub fn set_last_resort(&self, is_last_resort: bool) {
-        self.is_last_resort.send_replace(is_last_resort);
+    /// Sets when this node acquires a free address.
+    pub fn set_turn(&self, turn: Turn) {
+        self.turn.send_replace(turn);
     }
 
     /// Returns the current warnings about public addresses on this machine.
@@ -569,7 +578,7 @@ impl OwnAddresses {
         };
         let acquire =
             |address: &IpAddr| Command::MoveAddress { address: key(address), from: None, to: Some(own) };
-        let later = if *self.is_last_resort.borrow() { LAST_RESORT_AFTER } else { Duration::ZERO };
+        let later = TURN_LASTS * *self.turn.borrow() as u32;
         self.replica.read(|state| {
             let is_drained = state.is_drained(own.node);
             let groups = groups(state, &machine.checked);

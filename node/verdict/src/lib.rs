@@ -8,7 +8,9 @@
 //! | `table` | Which obligations does each node have in each share, and which of them are proved? |
 //! | `shares` | What follows from the table for one share? |
 //! | [`prediction`] | Would one open come back? |
+//! | [`preference`] | Which nodes should get a public address before this one? |
 //! | [`drain`] | Would a node's clients be worse off elsewhere? |
+//! | [`check_scripts`] | Which files belong to a client's check of a failover? |
 //! | `findings`, [`facts`], `copies` | What has been found, and which of it is shown? |
 //!
 //! # What must stay true
@@ -18,12 +20,14 @@
 
 #![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
 
+pub mod check_scripts;
 mod copies;
 mod draft;
 pub mod drain;
 pub mod facts;
 mod findings;
 pub mod prediction;
+pub mod preference;
 #[cfg(test)]
 mod scripts;
 mod shares;

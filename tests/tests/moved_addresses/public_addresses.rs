@@ -3,6 +3,7 @@
 use std::{net::IpAddr, sync::Arc};
 
 use harness::machines::Machine;
+use node::cluster::config::Profile;
 use statedb::ClusterVersion;
 
 use crate::moved_addresses::{
@@ -165,6 +166,35 @@ fn break_ip(cluster: &Cluster, node: usize) -> PathBuf {
 fn warns(status: &StatusResponse, node: usize) -> bool {
     let of_node = format!("node {}:", node_id(node));
     status.warnings.iter().any(|warning| warning.starts_with(&of_node) && warning.contains("No buffer space"))
+}
+
+/// While the fence is awaited, no `smbd` answers, so neither survivor can take over at that time.
+#[test(Samba, Networks, Long)]
+fn after_a_fence_the_address_avoids_the_node_that_could_not_take_over_before() {
+    in_network(async {
+        let machines = Vec::from_iter((0..3).map(|_| Arc::new(Machine::separate())));
+        let options =
+            ClusterOptions { fence_agent: true, ..all_active().on(&machines).with_public_address() };
+        let mut cluster = Cluster::start(options.with_profile(Profile::Default)).await.unwrap();
+        let address = Machine::free_address();
+        let serving = node_with_address(&mut cluster, 0, address, |_| true).await;
+        // Other things being equal, the node with the lower id takes the address.
+        let [broken, sound] = [[1, 2], [0, 2], [0, 1]][serving];
+        cluster.smbd(broken).configure(&format!("[{SHARE}]\nvalid users = nobody\n")).unwrap();
+        let client = Client::new(cluster.credentials());
+        let (_session, share) = wait::until!(connect(&client, address, SHARE).await, "the address");
+        let open = open_durable(&share, "document").await;
+        let is_known = |it: &StatusResponse| !it.nodes[broken].can_take_over && it.nodes[sound].can_take_over;
+        cluster.wait_until("the difference", broken, is_known).await.unwrap();
+        wait::let_pass("the time for which it must last", Duration::from_secs(6)).await;
+
+        machines[serving].unplug();
+        cluster.kill(serving).unwrap();
+
+        assert_eq!(node_with_address(&mut cluster, sound, address, |node| node != serving).await, sound);
+        let (_session, share) = wait::until!(connect(&client, address, SHARE).await, "the address");
+        reclaim(&share, &open).await.unwrap();
+    });
 }
 
 /// This test uses an SMB server that is attached over gRPC, so it needs no `smbd`.

@@ -13,6 +13,7 @@ use proto::pb::ops::v1 as pb;
 use smb_service::checks::rehearsal;
 use smb_service::service::ClusterResults;
 use statedb::{Command, DurableFileId, NodeId, Observation, ObservationKind, ShareName};
+use steering::public_addresses::Turn;
 use support::checks::{Check, CheckResult, Probe};
 use support::health_warning::Topic;
 use support::tasks;
@@ -247,7 +248,14 @@ impl Parts {
     fn pass_on_verdict(&self, verdict: &Verdict) {
         let here = self.raft.id().0;
         let Some(own) = verdict.nodes.iter().find(|node| node.node_id == here) else { return };
-        self.own_addresses.set_last_resort(self.config.samba.is_some() && verdict.is_last_resort(own));
+        let node_down_after = self.raft.timeouts().now().node_down_after();
+        let is_worse = self.reports.better_nodes.lock().update(verdict, own, Instant::now(), node_down_after);
+        self.own_addresses.set_turn(match () {
+            () if self.config.samba.is_none() => Turn::First,
+            () if is_worse => Turn::Last,
+            () if verdict.is_last_resort(own) => Turn::Later,
+            () => Turn::First,
+        });
         if let Some(service) = self.smb_service.get() {
             let near = verdict.nodes.iter().filter(|node| verdict::are_at_one_site(node, own));
             let servers = near.filter(|node| node.report.as_ref().is_some_and(|it| it.has_samba));

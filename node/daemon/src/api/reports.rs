@@ -37,6 +37,7 @@ pub(crate) struct Reports {
     /// exchange.
     pub(super) exchanged_at: tokio::sync::Mutex<Option<Instant>>,
     pub(super) counted: Mutex<Counted>,
+    pub(super) better_nodes: Mutex<verdict::preference::BetterNodes>,
 }
 
 /// The last count of the replicated opens.

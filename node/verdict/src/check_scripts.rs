@@ -1,0 +1,20 @@
+//! The files of the scripts in `deploy/clients`. A script keeps each in `holdfast-check-NUMBER/KIND/`.
+
+/// The start of the name of a script's directory.
+pub const PREFIX: &str = "holdfast-check-";
+
+/// The kinds of files that a script holds.
+pub const KINDS: [&str; 6] = ["idle", "locked", "unflushed", "renamed", "twice", "delete-on-close"];
+
+/// Whether some clients and versions of Samba lose a file of this kind in any reconnect.
+#[must_use]
+pub fn is_optional(kind: &str) -> bool {
+    KINDS[4..].contains(&kind)
+}
+
+/// The number and the kind in the path of a script's file. `None` for any other path.
+#[must_use]
+pub fn parts(path: &str) -> Option<(&str, &str)> {
+    let mut parts = path.split(['/', '\\']).skip_while(|part| !part.starts_with(PREFIX));
+    Some((parts.next()?.strip_prefix(PREFIX)?, parts.next().unwrap_or_default()))
+}
