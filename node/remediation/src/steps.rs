@@ -90,6 +90,7 @@ pub(crate) fn wanted<'a>(cluster: &'a Cluster<'a>, id: NodeId) -> Vec<Wanted<'a>
             let steps = server.steps_against(fault, comparison);
             wanted.extend(steps.into_iter().map(|step| Wanted::against(step, fault, comparison)));
         }
+        wanted.extend(server.free_other_mounts());
         wanted.extend(server.end_stuck_drain());
         wanted.extend(server.restore());
     }
@@ -265,6 +266,24 @@ impl<'a> Server<'a> {
             }
             _ => None,
         }
+    }
+
+    /// Fences a node that a failed mount keeps from releasing the storage, if it has another mount that
+    /// works. The shares on that mount wait for the release too, so the step helps even if all nodes have the
+    /// fault.
+    fn free_other_mounts(&self) -> Option<Wanted<'a>> {
+        let client = self.node.storage.as_ref().filter(|client| client.state == StorageState::Due)?;
+        let mounts = || self.report.checks.iter().filter(|check| matches!(check.probe, Probe::Mount(_)));
+        let working = mounts().find(|check| check.works())?;
+        // The storage may return in time, and the mount then keeps its buffered writes.
+        let has_waited = self.cluster.ages.of_entry(client.changed_at) >= STORAGE_FAILS_FOR;
+        let fault = mounts()
+            .find(|check| has_waited && check.is_fault() && check.has_lasted() >= STORAGE_FAILS_FOR)?;
+        let reason = format!(
+            "the probe \"{}\" fails, and the clients of \"{}\" wait for it",
+            fault.probe, working.probe
+        );
+        Some(Wanted { check: Some(fault), ..Wanted::because(Step::Fence, reason) })
     }
 
     fn restore(&self) -> Option<Wanted<'a>> {

@@ -235,8 +235,10 @@ impl OwnMounts {
         failing
     }
 
-    /// Waits until the kernel has no unwritten data for these mounts.
+    /// Waits until the kernel has no unwritten data for these mounts. A faulty mount does not keep the others
+    /// from being synced, because the fence that follows would discard their writes.
     pub(crate) async fn sync(&self) -> Result<()> {
+        let mut result = Ok(());
         for point in &self.points {
             let fault = self
                 .faults
@@ -250,14 +252,13 @@ impl OwnMounts {
                 // Skip a faulty mount that no client has used. It holds no writes, and must not delay the
                 // failover of the other shares.
                 Some(_) if self.unused.lock().contains(point) => continue,
-                // Fail without syncing. On a dead mount, a successful sync would not prove that the data has
-                // been written.
-                Some(fault) => bail!(fault.text),
-                None => {}
+                // Fail without syncing it. On a dead mount, a successful sync would not prove that the data
+                // has been written.
+                Some(fault) => result = Err(anyhow!(fault.text)),
+                None => drop(stdout_of(&["sync", "--file-system", point], "", PROGRAM_TIMEOUT).await?),
             }
-            stdout_of(&["sync", "--file-system", point], "", PROGRAM_TIMEOUT).await?;
         }
-        Ok(())
+        result
     }
 
     /// Ends the storage clients behind these mount points. Any data that they have not sent yet is lost.
@@ -419,7 +420,7 @@ pub(crate) async fn mount_at(point: &str) -> Result<Option<Mount>> {
 
 /// The running FUSE processes that serve this sidecar's mount at `point`. Processes that serve a different
 /// mount at the same path, for example in a container, are excluded.
-async fn own_fuse_clients(point: &str) -> Result<Vec<FuseClient>> {
+pub(crate) async fn own_fuse_clients(point: &str) -> Result<Vec<FuseClient>> {
     let own = mount_at(point).await?.map(|mount| mount.device);
     let mut clients = fuse_clients(point).await;
     clients.retain(|client| {

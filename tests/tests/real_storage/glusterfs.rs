@@ -44,35 +44,49 @@ fn a_frozen_volume_stops_no_share_on_another_volume() {
     a_second_volume_fails(&format!("kill -STOP {brick}"), &format!("kill -CONT {brick}"));
 }
 
-/// A second volume fails on all nodes, and cannot be mounted again.
+/// A second volume fails on all nodes, and cannot be mounted again. Only a client of the second node uses it.
 fn a_second_volume_fails(fail: &str, repair: &str) {
     on(distributed(), separate(), async |cluster| {
         let server = cluster.fs().server.address();
         cluster.fs().server.sh(&format!(
             "gluster volume create other {server}:/run/brick force; gluster volume start other
-             gluster volume set other network.ping-timeout 1000
-             echo {server}:/other /run/other glusterfs defaults >>/etc/fstab"
+             gluster volume set other group samba; gluster volume set other performance.quick-read off
+             gluster volume set other network.ping-timeout 8 client.tcp-user-timeout 8 server.tcp-user-timeout 8
+             gluster volume set other server.keepalive-time 2 server.keepalive-interval 1
+             echo {server}:/other /run/other glusterfs attribute-timeout=0,entry-timeout=0 >>/etc/fstab"
         ));
         for node in 0..3 {
             let file = cluster.config_file(node);
             cluster.fs().machines[node].sh(&format!(
                 r#"mkdir /run/other; mount /run/other; sed -i 's,^mounts = .,&"/run/other"\, ,' {file:?}"#
             ));
+            cluster.fs().machines[node].sh("chmod 777 /run/other");
+            let share = "[other]\npath = /run/other\nread only = no\nposix locking = no\nvfs objects = glusterfs_fuse\n";
+            cluster.smbd(node).configure(share).unwrap();
             cluster.smbd_mut(node).stop().await.unwrap();
             cluster.stop_sidecar(node).await.unwrap();
             cluster.start_node(node).await.unwrap();
         }
-        until_green(cluster).await;
+        let client = Client::new(cluster.credentials());
+        let other = connect_to_share(cluster, &client, 1, "other").await.unwrap();
+        let stuck = open_durable(&other, "stuck").await;
         let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+        let are_able = |status: &StatusResponse| status.nodes.iter().all(|node| node.is_ready);
+        cluster.wait_until("all nodes", 0, are_able).await.unwrap();
         cluster.fs().server.sh(fail);
+        let write = tokio::time::timeout(Duration::from_secs(1), stuck.write(0, LATE)).await;
+        assert!(!matches!(write, Ok(Ok(_))));
         until_warned(cluster, &["node 1, node 2, node 3: it cannot use the storage at /run/other"]).await;
         cluster.kill_smbd(0).unwrap();
         cluster.start_smbd(0).await.unwrap();
         fail_over(cluster, &mut files, 1, Step::StorageReleased).await;
-        cluster.kill(1).unwrap();
+        cluster.kill_smbd(1).unwrap();
         fail_over(cluster, &mut files, 0, Step::StorageFenced).await;
+        cluster.start_smbd(1).await.unwrap();
+        cluster.kill(0).unwrap();
+        fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
         cluster.fs().server.sh(repair);
-        cluster.fs().machines[0].sh("until mountpoint /run/other; do sleep 1; done");
+        cluster.fs().machines[1].sh("until mountpoint /run/other; do sleep 1; done");
         files.opens[0].write(5, NEWER).await.unwrap();
     });
 }
