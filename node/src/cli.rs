@@ -144,7 +144,7 @@ enum Verb {
     /// Transfers the leadership of the cluster.
     #[command(subcommand)]
     Leader(leader::Leader),
-    /// Forces this node to serve alone after a majority of the nodes is lost, or restores normal operation.
+    /// Checks the quorum, forces this node to serve alone without one, or restores normal operation.
     #[command(subcommand)]
     Quorum(quorum::Quorum),
     /// Lists the supported Samba versions.

@@ -358,6 +358,7 @@ async fn every_command_answers_its_question() {
 
     assert_eq!(operator.ask_json(&cluster, 0, "drill", &["2"])[0]["passed"], false, "there is no spare");
 
+    assert_eq!(operator.ask_json(&cluster, 0, "quorum check", &[])[0]["has_quorum"], true);
     // These commands must be refused, because the two remaining nodes still form a quorum. quorum.rs tests
     // them without a quorum.
     for (verb, arguments, refusal) in [

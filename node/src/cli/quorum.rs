@@ -1,11 +1,11 @@
-//! `holdfast quorum`: forces one node to serve without a majority, and later restores the quorum.
+//! `holdfast quorum`: checks the quorum, forces one node to serve without it, and later restores it.
 
 use std::io;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::Subcommand;
-use proto::pb::ops::v1::{ForceQuorumRequest, RestoreQuorumRequest};
+use proto::pb::ops::v1::{CheckQuorumRequest, ForceQuorumRequest, RestoreQuorumRequest};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
@@ -37,6 +37,9 @@ Until `holdfast quorum restore`, no other node serves, and none can take over fr
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Quorum {
+    /// Succeeds only if this node can commit to the cluster's log now. Unlike the status, this
+    /// notices a network failure that has only just begun. Use it in scripts that fence another machine.
+    Check(Query),
     /// Forces this node to serve alone, without a majority. This closes all handles in the cluster. The
     /// command first lists what you must check, and asks for confirmation.
     Force {
@@ -53,6 +56,10 @@ pub(super) enum Quorum {
 
 pub(super) fn run(quorum: &Quorum) -> anyhow::Result<()> {
     match quorum {
+        Quorum::Check(query) => {
+            query.ask(async |node| node.answer(node.ops().check_quorum(CheckQuorumRequest {}).await))?;
+            query.print([json!({ "has_quorum": true })], "this node has a quorum")
+        }
         Quorum::Force { query, others_are_off } => force(query, *others_are_off),
         Quorum::Restore(query) => {
             query.ask(async |node| node.answer(node.ops().restore_quorum(RestoreQuorumRequest {}).await))?;

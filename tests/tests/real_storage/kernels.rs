@@ -176,18 +176,23 @@ impl<'a> Guests<'a> {
     }
 }
 
+const HOOK: &str = "/etc/holdfast/hooks.d/50-drbd";
+
 /// Boots two guests with a DRBD resource and its hook. The first guest has the volume mounted.
 fn boot_with_drbd(site: &SambaSite) -> Guests<'_> {
     let [one, two] = ADDRESSES;
     let guests = Guests::boot(site, ["disk1", "disk2"], "/dev/drbd0 /srv/data ext4 noauto");
-    // DRBD's `fence-peer` handler would normally switch the peer off. Here it only exits with code 7,
-    // which tells DRBD that the peer is off.
+    let dir = site.dir().display();
+    // The program `fence-peer` would normally switch the peer off. Here it only leaves a file on the host,
+    // and exits with code 7, which tells DRBD that the peer is off.
     on_both(&format!(
         "echo 'global {{ usage-count no; }} resource r0 {{
              device /dev/drbd0; disk /dev/vda; meta-disk internal; net {{ protocol C; ping-timeout 50; }}
-             disk {{ fencing resource-and-stonith; }} handlers {{ fence-peer \"exit 7\"; }}
+             disk {{ fencing resource-and-stonith; }} handlers {{ fence-peer \"{HOOK} fence-peer\"; }}
              on files1 {{ address {one}:7789; }} on files2 {{ address {two}:7789; }} }}' >/etc/drbd.conf
-         install -D /usr/share/doc/holdfast/deploy/hooks/drbd /etc/holdfast/hooks.d/50-drbd
+         install -D /usr/share/doc/holdfast/deploy/hooks/drbd {HOOK}
+         printf '#!/bin/sh\n touch {dir}/fenced-by-$(hostname); exit 7' >/usr/local/sbin/fence-peer
+         chmod +x /usr/local/sbin/fence-peer
          modprobe drbd; drbdadm create-md r0; drbdadm up r0; drbdadm wait-connect r0"
     ));
     run(
@@ -212,9 +217,31 @@ fn on_drbd_an_outdated_standby_is_found_and_all_handles_survive_a_power_cut() {
     });
 }
 
+/// The host's directory stands for management controllers on a network of their own.
+#[test(Samba, Packages(PACKAGES), Networks, Manual, Alone)]
+fn on_drbd_only_a_server_with_a_quorum_fences_its_peer() {
+    in_network(async {
+        let site = SambaSite::new(samba()).unwrap();
+        let fenced_by = |host: &str| site.dir().join(format!("fenced-by-{host}"));
+        let mut guests = boot_with_drbd(&site);
+        guests.start("drbd");
+        // Only DRBD's link breaks. The write waits for the fence.
+        run(1, "drbdadm disconnect --force r0");
+        run(0, "echo data >/srv/data/file; sync");
+        fs::remove_file(fenced_by("files1")).expect("the primary has fenced the standby");
+        run(1, "drbdadm adjust all; until [ $(drbdadm dstate r0) = UpToDate/UpToDate ]; do sleep 1; done");
+        guests.until_status(ONLY_A_DRILL_IS_MISSING);
+
+        guests.fail_over(0, |guests| drop(guests.sh("ip link set files1 nomaster"))).await;
+        assert!(fenced_by("files2").exists() && !fenced_by("files1").exists());
+        guests.sh("ip link set files1 master bridge");
+        // DRBD has called the handler, which has been waiting.
+        wait::blocking_until!(try_on(0, "pgrep -f '50-drbd fence-pee[r]'"), "the handler");
+    });
+}
+
 #[test(Samba, Packages(PACKAGES), Networks, Manual, Alone)]
 fn the_drbd_hook_does_not_promote_a_copy_that_has_missed_writes() {
-    const HOOK: &str = "/etc/holdfast/hooks.d/50-drbd";
     in_network(async {
         let site = SambaSite::new(samba()).unwrap();
         let mut guests = boot_with_drbd(&site);

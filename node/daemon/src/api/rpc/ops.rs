@@ -338,6 +338,11 @@ impl Ops for OpsService {
         Ok(audited(pb::ForceQuorumResponse {}, "forced=true".to_owned()))
     }
 
+    async fn check_quorum(&self, _: Request<pb::CheckQuorumRequest>) -> RpcResult<pb::CheckQuorumResponse> {
+        self.commit(Command::Canary).await?;
+        Ok(Response::new(pb::CheckQuorumResponse {}))
+    }
+
     async fn restore_quorum(
         &self,
         _: Request<pb::RestoreQuorumRequest>,
