@@ -146,6 +146,7 @@ pub fn replies() -> Vec<Reply> {
         Reply::SelfFence,
         Reply::Retry,
         Reply::Unavailable { is_served_elsewhere: true },
+        Reply::AtOtherSite,
         Reply::NotDurable,
         Reply::Claimed { known: Some(FILE_STATE), deletes_file: true, has_marked_file: false },
         Reply::Replayed { committed: Some(FILE_STATE.synced) },

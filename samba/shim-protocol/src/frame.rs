@@ -513,6 +513,8 @@ pub enum Reply {
         /// Whether another living node serves the share.
         is_served_elsewhere: bool,
     },
+    /// Another site has the current copy of the share. The process refuses the tree connect.
+    AtOtherSite,
     /// The cluster has assigned the reclaimed open to the process. The process now stores the open's record,
     /// and compares the file with `known` to detect unexpected changes.
     Claimed {
@@ -722,6 +724,7 @@ messages!(Reply {
     0x86 => Skip,
     0x87 => Retry,
     0xB0 => Unavailable { is_served_elsewhere },
+    0xB1 => AtOtherSite,
     0x88 => Claimed { known, deletes_file, has_marked_file },
     0x89 => Delete(deletion),
     0x8A => Rehearse(rehearsal),

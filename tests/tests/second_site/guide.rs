@@ -201,12 +201,11 @@ fn linux_follows_a_forced_move_under_a_writer_and_finds_every_acknowledged_byte(
             guest
                 .sh(&format!(
                     r#"python3 -c "
-import itertools, os, time
+import itertools, os
 file = os.open('{mount}/{file}', os.O_WRONLY | os.O_CREAT | os.O_SYNC)
 for number in itertools.count():
     os.write(file, b'%d\n' % number)
-    print(number, flush=True)
-    time.sleep(0.01)" >/run/acknowledged 2>/dev/null & echo $! >/run/writer"#
+    print(number, flush=True)" >/run/acknowledged 2>/dev/null & echo $! >/run/writer"#
                 ))
                 .await
                 .unwrap();

@@ -111,6 +111,8 @@ impl Drop for TreeConnect {
 enum Unavailable {
     /// Another living node serves the share.
     ServedElsewhere,
+    /// Another site has the current copy, so a retry at this address cannot succeed.
+    AtOtherSite,
     /// This node has no service lease, is drained, or is not ready in time.
     NotReady,
 }
@@ -119,6 +121,7 @@ impl Unavailable {
     fn of(reply: Option<&Reply>) -> Self {
         match reply {
             Some(Reply::Unavailable { is_served_elsewhere: true }) => Self::ServedElsewhere,
+            Some(Reply::AtOtherSite) => Self::AtOtherSite,
             _ => Self::NotReady,
         }
     }
@@ -128,7 +131,8 @@ impl Unavailable {
     /// reset, and unmounts the volume if it gets any error status. The connection is never reset if the
     /// client also uses other shares, because the client would lose its non-durable opens in those shares.
     fn resets(self, has_other_shares: bool, is_reconnecting: bool) -> bool {
-        !has_other_shares && (is_reconnecting || self == Self::NotReady)
+        // After each reset, Linux repeats a pending WRITE, and cannot follow a new referral meanwhile.
+        !has_other_shares && self != Self::AtOtherSite && (is_reconnecting || self == Self::NotReady)
     }
 }
 
@@ -398,11 +402,12 @@ pub(super) fn device_of(conn: Conn, directory: &CStr) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::Unavailable::{NotReady, ServedElsewhere};
+    use super::Unavailable::{AtOtherSite, NotReady, ServedElsewhere};
 
     #[test]
     fn a_refused_client_without_other_shares_is_reset_if_it_reconnects_or_the_node_is_not_ready() {
         for (why, has_other_shares, is_reconnecting, resets) in [
+            (AtOtherSite, false, true, false),
             (ServedElsewhere, false, false, false),
             (ServedElsewhere, false, true, true),
             (ServedElsewhere, true, false, false),

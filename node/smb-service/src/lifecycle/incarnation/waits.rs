@@ -174,7 +174,7 @@ fn reply_to(decision: &GateDecision) -> Reply {
         }
         GateDecision::AtOtherSite => {
             info!("refusing a tree connect: another site has the current copy; see `holdfast shares`");
-            Reply::Unavailable { is_served_elsewhere: true }
+            Reply::AtOtherSite
         }
         GateDecision::Moving | GateDecision::Undecided => Reply::Unavailable { is_served_elsewhere: false },
     }
