@@ -38,7 +38,7 @@ try {
     Stop-Check $_.Exception.Message
 }
 
-'The files are open. Now run `holdfast drill` on a server, and enter the code that it prints.'
+'The files are open. Now run `holdfast drill NODE --wait` on a server, and enter the code that it prints.'
 'If it prints none, press Enter.'
 $line = [IO.StreamReader]::new([Console]::OpenStandardInput()).ReadLineAsync()
 $attempts = 0
@@ -59,6 +59,7 @@ while (-not $line.Wait(200)) {
 "copies: $attempts, of which $($attempts - $copied.Count) got an error"
 "longest pause: $([Math]::Round($pause, 1)) s"
 
+'Checking the files. That can take a minute.'
 $errors = [Collections.ArrayList]::new()
 function Test-Step($what, $step) {
     try { if ((& $step) -eq $false) { throw 'the result is wrong' } }
@@ -81,7 +82,7 @@ foreach ($name in $copied) {
 Remove-Item -LiteralPath $root -Recurse -Force -ErrorAction SilentlyContinue
 # Some clients and versions of Samba cannot keep these two files. The drill has judged them.
 $judged = '^(twice|delete-on-close)'
-$errors | Where-Object { $_ -match $judged } | ForEach-Object { "note: $_" }
+$errors | Where-Object { $_ -match $judged } | ForEach-Object { "note, which the drill has judged: $_" }
 $others = @($errors | Where-Object { $_ -notmatch $judged })
 if ($others.Count -gt 0) { Stop-Check ($others -join '; ') }
 if ("$($line.Result)".Trim() -ne $code) {

@@ -39,18 +39,20 @@ $path{renamed} = "$root/renamed/new";
 sysopen my $second, $path{twice}, O_RDONLY or fail "twice: open: $!";
 unlink delete $path{'delete-on-close'} or fail "delete-on-close: unlink: $!";
 
-print "The files are open. Now run `holdfast drill` on a server, and enter the code that it prints.\n";
+print "The files are open. Now run `holdfast drill NODE --wait` on a server, and enter the code that it prints.\n";
 print "If it prints none, press Enter.\n";
 my ($attempts, $pause, @copied) = (0, 0);
 until (IO::Select->new(\*STDIN)->can_read(0.2)) {
     my ($name, $began, $copy) = (++$attempts, time);
     sysopen $copy, "$root/copies/$name", O_WRONLY | O_CREAT
-        and put $copy, "$name\n" x 1000 and $copy->sync and close $copy and push @copied, $name;
+        and put $copy, "$name\n" x 1000 and $copy->sync and close $copy and push @copied, $name
+        or print "the copy $name got an error: $!\n";
     $pause = time - $began if time - $began > $pause;
 }
 my $answer = <STDIN> =~ s/\s//gr;
 printf "copies: %d, of which %d got an error\nlongest pause: %.1f s\n", $attempts, $attempts - @copied, $pause;
 
+print "Checking the files. That can take a minute.\n";
 my @errors;
 for my $kind (@kinds) {
     put $file{$kind}, "after\n" and $file{$kind}->sync or push @errors, "$kind: write: $!";
@@ -68,7 +70,7 @@ for (1 .. 50) { last if $is_deleted->(); sleep 0.2 }
 $is_deleted->() or push @errors, 'delete-on-close: the file is still there';
 remove_tree $root, { error => \my $ignored };
 # Some clients and versions of Samba cannot keep these two files. The drill has judged them.
-print "note: $_\n" for grep /^(twice|delete-on-close)/, @errors;
+print "note, which the drill has judged: $_\n" for grep /^(twice|delete-on-close)/, @errors;
 @errors = grep !/^(twice|delete-on-close)/, @errors;
 fail join '; ', @errors if @errors;
 fail 'the server has not confirmed a failover in which the handles were reclaimed' if $answer ne $code;

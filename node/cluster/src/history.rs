@@ -129,6 +129,12 @@ impl ReplicatedHistory {
         self.failovers.get(id).map(|failover| Failover { opens: failover.opens.clone(), ..summary(failover) })
     }
 
+    /// The opens that [`Self::failover`] lists.
+    #[must_use]
+    pub fn opens_in(&self, id: u64) -> &[FailoverOpen] {
+        self.failovers.get(id).map_or(&[], |failover| &failover.opens)
+    }
+
     /// If an open is waiting for its client, returns the id of the failover that disconnected it.
     #[must_use]
     pub fn failover_of(&self, open: DurableFileId) -> Option<u64> {

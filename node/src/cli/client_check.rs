@@ -1,8 +1,8 @@
 //! The server's side of the scripts in `deploy/clients`, for `holdfast drill`.
 //!
 //! A client that has lost a handle may silently open the file again, so only the cluster can tell whether a
-//! failover has worked. A script keeps each of its files in `holdfast-check-NUMBER/KIND/`. It passes only if
-//! its user types the code, which the drill prints only if the handles were reclaimed.
+//! failover has worked. A script passes only if its user types the code, which the drill prints only if the
+//! handles were reclaimed.
 
 use std::collections::BTreeSet;
 
@@ -10,28 +10,23 @@ use anyhow::Context;
 use proto::pb::ops::v1::{HandlesRequest, Survival};
 use serde::Serialize;
 use statedb::{Open, OpenState};
+use verdict::check_scripts::{KINDS, PREFIX, is_optional, parts};
 
 use super::connect::Connection;
 use super::handles::why_lost;
 use super::output::{Rows, printable};
 
-const PREFIX: &str = "holdfast-check-";
-
-/// The kinds of files that a script holds. Every Samba keeps the first [`REQUIRED`] ones.
-const KINDS: [&str; 6] = ["idle", "locked", "unflushed", "renamed", "twice", "delete-on-close"];
-const REQUIRED: usize = 4;
-
 const RECLAIMED: &str = "reclaimed";
-
-/// The number and the kind in the path of a script's file.
-fn parts(path: &str) -> Option<(&str, &str)> {
-    let mut parts = path.split(['/', '\\']).skip_while(|part| !part.starts_with(PREFIX));
-    Some((parts.next()?.strip_prefix(PREFIX)?, parts.next().unwrap_or_default()))
-}
 
 /// Whether a path belongs to a script. Its table accounts for what a drill does to such a file.
 pub(super) fn owns(path: &str) -> bool {
     parts(path).is_some()
+}
+
+/// Linux renames a file that is unlinked while it is open, and then asks for it by its old name.
+fn is_unlinked(open: &Open) -> bool {
+    parts(&open.description.path).is_some_and(|(_, kind)| kind == KINDS[5])
+        && !open.description.deletes_its_file()
 }
 
 /// The durable opens of the scripts, each with its prediction.
@@ -51,8 +46,21 @@ pub(super) struct Row {
 }
 
 impl Held {
-    /// Reads those that the node `at` has, or all of them.
+    /// Reads the connected ones that the node `at` has, or all of them.
     pub(super) async fn read(sidecar: &Connection, at: Option<u64>) -> anyhow::Result<Self> {
+        Self::read_if(sidecar, at, true).await
+    }
+
+    /// Counts those among these opens that wait for a client which will never reclaim them.
+    pub(super) async fn waiting_in_vain(&self, sidecar: &Connection) -> anyhow::Result<u64> {
+        let waiting = Self::read_if(sidecar, None, false).await?;
+        let waits = |open: &Open| {
+            waiting.0.iter().any(|(it, _)| it.description.durable_file_id == open.description.durable_file_id)
+        };
+        Ok(self.0.iter().filter(|(open, _)| is_unlinked(open) && waits(open)).count() as u64)
+    }
+
+    async fn read_if(sidecar: &Connection, at: Option<u64>, is_connected: bool) -> anyhow::Result<Self> {
         let request = HandlesRequest { path: Some(PREFIX.to_owned()), node_id: at, ..<_>::default() };
         let mut stream = sidecar.answer(sidecar.ops().handles(request).await)?;
         let mut held = Vec::new();
@@ -64,7 +72,7 @@ impl Held {
                 ));
             }
         }
-        held.retain(|(open, _)| matches!(open.state, OpenState::Connected { .. }));
+        held.retain(|(open, _)| matches!(open.state, OpenState::Connected { .. }) == is_connected);
         Ok(Self(held))
     }
 
@@ -78,7 +86,7 @@ impl Held {
             let (number, _) = parts(&description.path).filter(|(_, kind)| KINDS.contains(kind))?;
             Some((number, &*description.client_address))
         });
-        let row = |(number, client): (&str, &str), (index, file): (usize, &'static str)| {
+        let row = |(number, client): (&str, &str), file: &'static str| {
             let (before, after) = (self.of(number, file), after.of(number, file));
             let is_kept = |(old, _): &&(Open, Survival)| {
                 after.iter().any(|(new, _)| {
@@ -93,9 +101,7 @@ impl Held {
                     .all(|(old, _)| old.description.durable_file_id != new.description.durable_file_id)
             };
             let doubt = before.iter().map(|(_, survival)| *survival).find(|it| *it != Survival::Survives);
-            // Linux renames a file that is unlinked while it is open, and then asks for it by its old name.
-            let is_unlinked =
-                file == KINDS[5] && !before.iter().any(|(old, _)| old.description.deletes_its_file());
+            let is_unlinked = before.iter().all(|(old, _)| is_unlinked(old));
             let doubt = doubt.map(why_lost).or(is_unlinked.then_some("the client has unlinked it"));
             let (result, expected) = match () {
                 () if before.is_empty() => ("not durable", Some("the client has no durable handle")),
@@ -103,7 +109,7 @@ impl Held {
                 () if after.iter().any(is_new) => ("opened again", doubt),
                 () => ("lost", doubt),
             };
-            let expected = expected.filter(|_| index >= REQUIRED);
+            let expected = expected.filter(|_| is_optional(file));
             Row {
                 number: number.to_owned(),
                 client: client.to_owned(),
@@ -114,7 +120,7 @@ impl Held {
             }
         };
         let scripts = BTreeSet::from_iter(scripts).into_iter();
-        scripts.flat_map(|script| KINDS.into_iter().enumerate().map(move |kind| row(script, kind))).collect()
+        scripts.flat_map(|script| KINDS.into_iter().map(move |kind| row(script, kind))).collect()
     }
 }
 

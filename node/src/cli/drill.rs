@@ -1,16 +1,18 @@
 //! `holdfast drill`: uses drains to move a node's clients away and back again, as a test of failover.
 
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, bail, ensure};
 use proto::pb::ops::v1::{
-    DrainNodeRequest, DrainNodeResponse, Failover, NodeStatus, RebalanceAddressesRequest, StatusResponse,
-    UndrainNodeRequest,
+    DrainNodeRequest, DrainNodeResponse, Failover, FailoverCause, FailoverStepKind, NodeStatus,
+    RebalanceAddressesRequest, StatusResponse, UndrainNodeRequest,
 };
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::client_check::{self, Held};
 use super::connect::Connection;
-use super::failovers::{failover_json, fetch, timeline};
+use super::failovers::{failover_json, fetch, result, timeline};
 use super::findings::NeedsAttention;
 use super::nodes::{OneNode, POLL_INTERVAL, follow, request_drain};
 use super::output::{Output, printable};
@@ -21,7 +23,10 @@ use super::{names, status};
 const POLLS_MAX: usize = 150;
 
 /// The time that a client gets to open a file again after it has lost the handle.
-const REOPEN_TIME: std::time::Duration = std::time::Duration::from_secs(2);
+const REOPEN_TIME: Duration = Duration::from_secs(2);
+
+/// How long the drill waits for the next client to reclaim a handle. Some handles last for 16 minutes.
+const CLIENTS_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Arguments {
@@ -38,12 +43,15 @@ struct Drill<'a> {
     /// The nodes to undrain at the end, however the drill ends.
     drained: Vec<u64>,
     moves: Vec<Failover>,
+    /// Whether all moves have kept all handles, apart from those that the table of a script accounts for.
+    is_clean: bool,
 }
 
 pub(super) fn run(Arguments { one: OneNode { query, node }, wait }: &Arguments) -> anyhow::Result<()> {
-    let (id, moves, files, is_back) = query.ask(async |sidecar| {
+    let (id, moves, is_clean, files, is_back) = query.ask(async |sidecar| {
         let id = names::id(node)?;
-        let mut drill = Drill { sidecar, output: query.output, drained: Vec::new(), moves: Vec::new() };
+        let mut drill =
+            Drill { sidecar, output: query.output, drained: Vec::new(), moves: Vec::new(), is_clean: true };
         let held = Held::read(sidecar, Some(id)).await?;
         let mut terminated = signal(SignalKind::terminate())?;
         let mut hung_up = signal(SignalKind::hangup())?;
@@ -60,9 +68,9 @@ pub(super) fn run(Arguments { one: OneNode { query, node }, wait }: &Arguments) 
         }
         let files =
             if drill.moves.is_empty() { Vec::new() } else { held.compare(&Held::read(sidecar, None).await?) };
-        Ok((id, drill.moves, files, is_back))
+        Ok((id, drill.moves, drill.is_clean, files, is_back))
     })?;
-    let has_passed = is_back.is_ok() && moves.iter().all(is_clean) && client_check::have_passed(&files);
+    let has_passed = is_back.is_ok() && is_clean && client_check::have_passed(&files);
     let last_line = match is_back {
         Ok(_) if has_passed && (*wait || !files.is_empty()) => "The drill has passed.",
         Ok(true) if has_passed => "The drill has passed: every handle has moved away and back.",
@@ -90,12 +98,12 @@ fn is_whole(moved: &Failover) -> bool {
     moved.reclaimed == cluster::history::opens_of(moved)
 }
 
-/// Whether all handles were reclaimed, apart from those that the table of a script accounts for.
-fn is_clean(moved: &Failover) -> bool {
+fn has_only_lost_files_of_scripts(moved: &Failover) -> bool {
     let closed = moved.opens.iter().filter(|open| open.margin_ms.is_none());
     let of_scripts =
         closed.filter(|open| open.subject.as_ref().is_some_and(|it| client_check::owns(&it.path)));
-    moved.reclaimed > 0 && moved.reclaimed + of_scripts.count() as u64 == cluster::history::opens_of(moved)
+    let accounted = moved.reclaimed + moved.waiting + of_scripts.count() as u64;
+    moved.reclaimed > 0 && accounted == cluster::history::opens_of(moved)
 }
 
 fn only_scripts_lose_files(checked: &DrainNodeResponse) -> bool {
@@ -129,28 +137,59 @@ impl Drill<'_> {
 
     async fn wait_for_failover(&mut self, id: u64) -> anyhow::Result<()> {
         let earlier = fetch(self.sidecar, None).await?.iter().map(|failover| failover.id).max();
+        let held = &Held::read(self.sidecar, Some(id)).await?;
         eprintln!("Switch {} off now.", names::of(id));
         let is_of_node =
             |it: &Failover| it.died.is_some_and(|died| died.node_id == id) && Some(it.id) > earlier;
-        let mut is_said = false;
-        loop {
+        let failover = loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let Some(failover) = fetch(self.sidecar, None).await?.into_iter().find(is_of_node) else {
-                continue;
+            if let Some(failover) = fetch(self.sidecar, None).await?.into_iter().find(is_of_node) {
+                break failover.id;
+            }
+        };
+        let moved = self.finish(failover, held).await?;
+        let name = names::of(id);
+        let has_released = moved.steps.iter().any(|step| step.kind() == FailoverStepKind::StorageReleased);
+        ensure!(
+            moved.cause() == FailoverCause::Silent && !has_released,
+            "{name} has not lost its power, but has handed over by itself, so neither the timeout nor the fence was tried"
+        );
+        ensure!(
+            moved.opens.iter().all(|open| open.node_id != Some(id)),
+            "{name} has given the handles back itself, so no other node has taken over"
+        );
+        Ok(())
+    }
+
+    /// Waits until each handle of a failover is reclaimed or closed, and records the result. `held` has the
+    /// scripts' handles from before the failover.
+    async fn finish(&mut self, failover: u64, held: &Held) -> anyhow::Result<&Failover> {
+        let (mut shown, mut changed_at) = (String::new(), Instant::now());
+        loop {
+            let found = fetch(self.sidecar, Some(failover)).await?.into_iter().next();
+            let moved = found.context("the sidecar has no record of the failover")?;
+            let progress = match moved.held {
+                Some(_) => "Waiting for the storage fence.".to_owned(),
+                None => format!("Handles: {}.", result(&moved)),
             };
-            if failover.waiting == 0 && failover.held.is_none() {
-                self.moves = fetch(self.sidecar, Some(failover.id)).await?;
-                let mut opens = self.moves.iter().flat_map(|moved| &moved.opens);
-                ensure!(
-                    opens.all(|open| open.node_id != Some(id)),
-                    "{} has given the handles back itself, so no other node has taken over",
-                    names::of(id)
-                );
-                return Ok(());
+            if progress != shown && self.output == Output::Table {
+                eprintln!("{progress}");
             }
-            if !std::mem::replace(&mut is_said, true) {
-                eprintln!("It is down. Waiting until each of its handles is reclaimed or expires.");
+            if progress != shown || moved.held.is_some() {
+                (shown, changed_at) = (progress, Instant::now());
             }
+            let is_over = moved.held.is_none() && moved.waiting == held.waiting_in_vain(self.sidecar).await?;
+            if is_over || changed_at.elapsed() >= CLIENTS_TIMEOUT {
+                if !is_over {
+                    eprintln!(
+                        "Some clients have not returned. Linux needs the mount option persistenthandles."
+                    );
+                }
+                self.is_clean &= is_over && has_only_lost_files_of_scripts(&moved);
+                self.moves.push(moved);
+                return Ok(&self.moves[self.moves.len() - 1]);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -164,7 +203,7 @@ impl Drill<'_> {
         self.drain(id).await?;
         ensure!(!self.moves.is_empty(), "the last handle was closed before the drain: repeat the drill");
         let now = self.bring_back(&before).await?;
-        if !self.moves.iter().all(is_clean) {
+        if !self.is_clean {
             return Ok(false);
         }
         if others(&before).iter().any(|(opens, _)| *opens > 0) {
@@ -217,11 +256,14 @@ impl Drill<'_> {
             bail!("{} cannot be drained safely: {}", names::of(id), names::added_to(&printable(warning)));
         }
         ensure!(checked.drain.is_none(), "an operator has drained {}", names::of(id));
+        let held = Held::read(self.sidecar, Some(id)).await?;
         self.drained.push(id);
         let drain = request_drain(self.sidecar, DrainNodeRequest { force: true, ..request }).await?.drain;
         let drain = drain.context("the drain was aborted; see `holdfast events`")?;
-        let moved = follow(self.sidecar, id, drain, self.output, super::nodes::HOOKS_TIMEOUT).await?;
-        self.moves.extend((checked.opens > 0).then_some(moved));
+        follow(self.sidecar, id, drain, self.output, Duration::ZERO).await?;
+        if checked.opens > 0 {
+            self.finish(drain, &held).await?;
+        }
         Ok(())
     }
 

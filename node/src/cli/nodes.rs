@@ -33,7 +33,7 @@ const QUIET_FOR: Duration = Duration::from_secs(5);
 /// How long the drain command waits for a node's hooks after its clients have left. This allows one minute
 /// for the `draining` hook, and 12 s for the `released` hook. The command also gives up if the node still has
 /// clients and the drain has made no progress for this long.
-pub(super) const HOOKS_TIMEOUT: Duration = Duration::from_secs(90);
+const HOOKS_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The message for an aborted drain.
 const NO_LONGER_DRAINED: &str = "is not drained any more: a hook has failed, no node could take its clients, or an operator has undrained it; see `holdfast events`";

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cluster::history::{ReplicatedHistory, opens_of};
 use cluster::liveness::PeerStatus;
 use cluster::members::{Member, Standing};
 use proto::pb::ops::v1::{self as pb, Awaited};
@@ -14,7 +15,7 @@ use steering::public_addresses::{PublicAddressConfig, are_all_active, has_ctdbd}
 use support::os;
 use verdict::facts::Difference;
 use verdict::prediction::{Census, Servers};
-use verdict::{Address, Evidence, Verdict};
+use verdict::{Address, Evidence, Verdict, check_scripts};
 
 use super::parts::Parts;
 use super::reports::{Counted, Current, Received};
@@ -141,7 +142,7 @@ impl Parts {
         if let Some(own) = evidence.nodes.iter_mut().find(|node| node.node_id == self.config.node.id) {
             own.report = Some(self.report(None));
         }
-        fill_in_takeovers(&mut evidence.nodes, &failovers);
+        fill_in_takeovers(&mut evidence.nodes, &failovers, &self.raft.applied.history());
         Verdict::of(Evidence {
             has_quorum: liveness.has_quorum(),
             disk_sync_max: self.raft.timeouts().now().disk_sync_max(),
@@ -284,10 +285,21 @@ fn outage_began(failover: &pb::Failover) -> u64 {
 }
 
 /// Sets `took_over_unix_ms` for each of `nodes`. This is the last time at which the node took over another
-/// node's clients without losing a handle.
-fn fill_in_takeovers(nodes: &mut [pb::NodeStatus], failovers: &[pb::Failover]) {
+/// node's clients without losing a handle, apart from those that a check script may lose anywhere.
+fn fill_in_takeovers(nodes: &mut [pb::NodeStatus], failovers: &[pb::Failover], history: &ReplicatedHistory) {
     let has_worked = |failover: &&pb::Failover| {
+        let of_scripts = |is_reclaimed: bool, is_meant: fn(&str) -> bool| {
+            let opens =
+                history.opens_in(failover.id).iter().filter(|open| open.margin_ms.is_some() == is_reclaimed);
+            let files = opens.filter_map(|open| check_scripts::parts(&open.subject.as_ref()?.path));
+            files.filter(|(_, kind)| is_meant(kind)).count() as u64
+        };
+        // On Linux, one file of each script waits until it expires.
+        let scripts = || of_scripts(true, |kind| kind == check_scripts::KINDS[0]);
+        let accounted =
+            || failover.reclaimed + failover.waiting + of_scripts(false, check_scripts::is_optional);
         [failover.waiting, failover.lost, failover.refused, failover.not_durable] == [0; 4]
+            || (failover.waiting <= scripts() && accounted() == opens_of(failover))
     };
     for failover in failovers.iter().filter(has_worked) {
         let from = failover.died.unwrap_or_default().node_id;
