@@ -158,7 +158,9 @@ pub(crate) fn without_consequences(all: Vec<Finding>) -> Vec<Finding> {
         };
         let has_cause =
             |node| causes.iter().filter(causes_it).any(|(cause, _)| cause.node_ids.contains(node));
-        (is_doubt || is_in_chain(found)) && !found.node_ids.is_empty() && found.node_ids.iter().all(has_cause)
+        // A wrong option has been read, and stays wrong when the earlier failure is gone.
+        let may_follow = is_in_chain(found) && !Topic::SambaOptions.is_of(found);
+        (is_doubt || may_follow) && !found.node_ids.is_empty() && found.node_ids.iter().all(has_cause)
     };
     all.into_iter().filter(|found| !is_consequence(found)).collect()
 }
@@ -263,10 +265,10 @@ fn add_standby(node: &NodeStatus, evidence: &Evidence<'_>, all: &mut Vec<Draft>)
     }
     let took_over_at = node.took_over_unix_ms;
     let date = took_over_at.and_then(|at| chrono::DateTime::from_timestamp_millis(at.cast_signed()));
-    let last = date.map_or("is not known to have worked".to_owned(), |time| {
-        format!("last worked on {}", time.date_naive())
+    let last = date.map_or("is not known to have worked: `holdfast drill` proves it".to_owned(), |time| {
+        format!("last worked on {}: repeat `holdfast drill` once a month", time.date_naive())
     });
-    let text = format!("{why}, so it counts as a standby, whose takeover {last}: `holdfast drill` proves it");
+    let text = format!("{why}, so it counts as a standby, whose takeover {last}");
     let is_partial = lacks.iter().all(|found| !found.shares.is_empty());
     let shares = lacks.iter().flat_map(|found| &found.shares).filter(|_| is_partial);
     let mut found = Topic::Standby.in_shares(shares, text);

@@ -140,10 +140,12 @@ pub(crate) fn rows<'a>(evidence: &Evidence<'a>, findings: &[Finding]) -> Vec<Row
     let main_reports = evidence.nodes.iter().any(|node| !node.is_remote && has_samba(node));
     let placed = evidence.placements.iter().filter(|(_, it)| it.site != Site::MAIN || !main_reports);
     shares.extend(placed.map(|(share, _)| share));
-    let any_share = String::new();
-    shares.extend(shares.is_empty().then_some(&any_share));
     let about_local = findings.iter().filter(|found| Topic::LocalShare.is_of(found));
     let local = BTreeSet::from_iter(about_local.flat_map(|found| &found.shares));
+    // A new share may be rehearsed before it is reported as offered.
+    shares.extend(&local);
+    let any_share = String::new();
+    shares.extend(shares.is_empty().then_some(&any_share));
     let is_in_service =
         |node: &NodeStatus| has_samba(node) && !is_out_of_service(node, evidence.moves_addresses());
     let row = |share: &String| {
