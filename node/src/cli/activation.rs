@@ -268,6 +268,12 @@ impl<'a> Activation<'a> {
             let steps = String::from_iter(steps.map(|step| format!("    {step}\n")));
             print(&format!("\nStill to do on this machine:\n\n{steps}"))?;
         }
+        let is_left_off = |unit: &&str| self.may_restart && is_active(unit) && !is_enabled(unit);
+        if let Some(unit) = ["smbd", "smb"].into_iter().find(is_left_off) {
+            print(&format!(
+                "\nSamba does not start at boot. Unless Pacemaker starts it, run: systemctl enable {unit}"
+            ))?;
+        }
         if self.ctdb_serves {
             print(&format!("\nCTDB still serves. Go on with {}", from_ctdb::GUIDE))?;
         }

@@ -38,6 +38,15 @@ pub(super) fn run(doctor: &Doctor) -> anyhow::Result<Severity> {
 /// obtained, returns `Err` with the command line that the operator should run next.
 fn examine(doctor: &Doctor, findings: &mut Findings) -> Result<(Severity, String), &'static str> {
     let path = &doctor.query.target.config;
+    if path.try_exists().is_ok_and(|exists| !exists) {
+        let found = format!("{} does not exist, so this machine is no node", path.display());
+        findings.problem(
+            "configuration",
+            found,
+            "run `holdfast init` on the first machine, and `holdfast join` on the others",
+        );
+        return Err("holdfast init --help");
+    }
     let config = Config::load(path).and_then(|config| config.check_data_formats().map(|()| config));
     let config = config.map_err(|error| {
         findings.problem(

@@ -68,6 +68,7 @@ pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
     if let Some(config) = corrected {
         return print(&invitation(&config, 1)?).map(drop);
     }
+    founding::require_no_node(&init.machine.config)?;
     let mut expected_nodes = Vec::new();
     let name = init.machine.name()?;
     let own = if init.from_ctdb {

@@ -16,6 +16,7 @@ use super::findings::{Findings, Grade, text};
 use super::output::print;
 
 const UNCHECKED: &str = "not checked";
+const LATER: &str = "nothing now: `holdfast status` or a drill checks it when the cluster runs";
 
 /// Stands for this machine in a comparison, because it has no node id yet.
 const THIS_MACHINE: u64 = u64::MAX;
@@ -69,12 +70,12 @@ fn judge(own: &Inspection, preview: Option<&Preview>) -> Findings {
         if own.is_invalid {
             findings.problem(UNCHECKED, what, "correct smb.conf");
         } else {
-            findings.warning(UNCHECKED, what, "");
+            findings.warning(UNCHECKED, what, LATER);
         }
     }
     if let Some(Preview { node_id, facts, unchecked, .. }) = preview {
         for what in unchecked.iter().filter(|what| !own.unchecked.contains(what)) {
-            findings.warning(UNCHECKED, format!("on node {node_id}, {what}"), "");
+            findings.warning(UNCHECKED, format!("on node {node_id}, {what}"), LATER);
         }
         for Difference { finding, .. } in compare([(*node_id, &facts[..]), (THIS_MACHINE, &own.facts[..])]) {
             let found = finding.text.replace(&format!(" node {THIS_MACHINE}"), " this machine");

@@ -18,8 +18,8 @@ use tokio::time::sleep;
 use self::schedule::{Circumstances, Lookup, Schedule};
 use crate::config::{Recognised, RootsInUse, SharesOnStorage, StorageConfig, StorageKind, decisive, section};
 use crate::driver::OtherHosts;
-use crate::fuse::{FuseClient, fuse_clients};
-use crate::mounts::{Fault, mount_at, seal};
+use crate::fuse::FuseClient;
+use crate::mounts::{Fault, mount_at, own_fuse_clients, seal};
 use crate::objections::machine_of;
 use crate::watchdog::Watchdog;
 use crate::{Storage, bystanders, unfenceable};
@@ -380,7 +380,9 @@ async fn about_caches(kind: StorageKind, point: &str) -> Option<String> {
             .split(',')
             .all(|option| client.words.contains(&format!("--{}", option.trim_start_matches("ceph."))))
     };
-    (!fuse_clients(point).await.iter().all(has_all)).then(|| {
+    // An earlier mount keeps its process for as long as another mount namespace has it.
+    let newest = own_fuse_clients(point).await.ok()?.into_iter().max_by_key(|client| client.started_at);
+    newest.filter(|client| !has_all(client)).map(|_| {
         format!("the kernel can show old states of files in {point}: add {needed} to its options in /etc/fstab, and mount it again")
     })
 }

@@ -108,10 +108,7 @@ impl Founding {
     /// Fails if the resulting configuration would be invalid, or if this machine already has files that
     /// belong to a cluster.
     pub fn plan(path: &Path, template: &Template, own: Peer, initial: Initial) -> anyhow::Result<Self> {
-        ensure!(
-            !joining::is_member(path)?,
-            "this machine is a node already, so nothing was written. To add a machine, use `holdfast token create`"
-        );
+        require_no_node(path)?;
         let mut problems = Vec::new();
         Peer::problems(&[&initial.expected_nodes, std::slice::from_ref(&own)].concat(), false, &mut problems);
         ensure!(problems.is_empty(), "the nodes are not valid:\n{}", Problems(problems));
@@ -252,6 +249,19 @@ pub fn finish(path: &Path) -> anyhow::Result<()> {
 
 fn note(path: &Path) -> PathBuf {
     path.with_file_name("init.unfinished")
+}
+
+/// Checks that the machine whose configuration is at `path` can found a cluster.
+///
+/// # Errors
+///
+/// Fails if the machine is a node already.
+pub fn require_no_node(path: &Path) -> anyhow::Result<()> {
+    ensure!(
+        !joining::is_member(path)?,
+        "this machine is a node already, so nothing was written. To change the cluster, use `holdfast token create`, `holdfast addresses` or `holdfast settings`"
+    );
+    Ok(())
 }
 
 #[cfg(test)]
