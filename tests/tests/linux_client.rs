@@ -84,8 +84,9 @@ fn files_that_were_saved_before_a_death_can_be_renamed_and_opened_and_none_count
 /// stops at its first error, because the kernel does not repeat every request.
 #[test(Samba, Ext4, Linux("current"), Long)]
 fn what_was_saved_through_two_signed_or_encrypted_channels_survives_a_power_cut() {
-    const SAVE: &str = "n=0; while [ ! -e stop ] && n=$((n + 1)) && echo $p-$n >$p.new && mv $p.new $p-$n; \
-                        do echo $p-$n; done";
+    // The kernel reports a failed WRITE when the file is closed. Unlike the shell, `dd` notices that.
+    const SAVE: &str = "n=0; while [ ! -e stop ] && n=$((n + 1)) && echo $p-$n | dd status=none of=$p.new \
+                        && mv $p.new $p-$n; do echo $p-$n; done";
     let syncs = controlled_syncs(5 * SLOW);
     for protection in ["sign", "seal"] {
         in_network(async {

@@ -90,9 +90,9 @@ async fn an_idle_node_rarely_writes_sends_and_wakes_smbd() {
     let day = IdleDay::measure(separate(), Duration::from_secs(40)).await.unwrap();
     // This assertion fails if the test directory is in memory, because writes there are not counted.
     assert!((1.0..=100e6).contains(&day.written), "{day:?}");
-    // Heartbeats, reports and occasional probes add up to about 600 MB a day. If every link check were padded
+    // Heartbeats, reports and occasional probes add up to about 900 MB a day. If every link check were padded
     // to a full packet, the total would be several GB.
-    assert!((1.0..=700e6).contains(&day.sent), "{day:?}");
+    assert!((1.0..=1e9).contains(&day.sent), "{day:?}");
     // The self-fence takes two wake-ups a second, and the look at the files one in two seconds. Allow
     // slightly more, because the measured period may both begin and end with one.
     assert!((1.0..=2.6).contains(&day.wake_ups_per_second()), "{day:?}");

@@ -43,16 +43,19 @@ async fn a_short_open_costs_no_request_in_a_relaxed_share_only() {
 }
 
 #[test(EverySamba, Long, Alone)]
-async fn a_new_file_takes_one_request_for_its_flush_and_none_for_its_locks_while_it_is_dirty() {
+async fn a_new_file_takes_requests_for_its_flush_but_none_for_its_locks_while_it_is_dirty() {
     const ROUNDS: u32 = 50;
     let scene = Scene::start(Mode::Relaxed).await;
     let client = client_with(&scene, "file").await;
     let asked = || scene.cluster.metric(0, "holdfast_smbd_wait_seconds_count");
+    // The client has just closed a file, which is reported after the response.
+    wait::until!(scene.handles().is_empty(), "the report of the close");
     let before = asked().await;
     let open = client.open("new").await;
     open.write(0, NEW).await.unwrap();
     open.flush().await.unwrap();
-    assert_eq!(asked().await - before, 1.0);
+    // Before 4.23, Samba stores the write time when the FLUSH has ended.
+    assert_eq!(asked().await - before, if samba().release().0 < 23 { 2.0 } else { 1.0 });
 
     for _ in 0..ROUNDS {
         open.write(0, NEW).await.unwrap();

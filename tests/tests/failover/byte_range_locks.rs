@@ -36,13 +36,14 @@ async fn thousands_of_locks_survive_the_death_of_their_node() {
     let (client, _session, share) = new_client(&cluster, 0).await;
     let request = CreateRequest::new("database").with_lease(Lease::request(LeaseState::READ_WRITE_HANDLE));
     let open = share.create(request.clone().durable_v2()).await.unwrap();
-    let mut lengths = vec![log_len(&cluster, 0)];
-    for tenth in 0..10 {
-        lock_many(&open, tenth * LOCKS / 10..(tenth + 1) * LOCKS / 10).await;
-        lengths.push(log_len(&cluster, 0));
-    }
-    let grown: Vec<_> = lengths.windows(2).map(|lengths| lengths[1] - lengths[0]).collect();
-    assert!(grown[0] > 0 && grown[9] <= 2 * grown[0], "the log has grown by {grown:?} bytes");
+    let before = log_len(&cluster, 0);
+    lock_many(&open, 0..LOCKS).await;
+    // An entry reaches the file some time after its commit, and a lock takes about 10 bytes there. Entries
+    // with all of the file's locks would take ten times as much.
+    let per_lock = || (log_len(&cluster, 0) - before) / LOCKS;
+    wait::let_pass("the writing of the entries", Duration::from_secs(2)).await;
+    let bytes = wait::until!(wait::is(per_lock(), |bytes| *bytes >= 8), "the entries on disk");
+    assert!(bytes <= 30, "{bytes} bytes for each lock");
     open.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
 
     cluster.kill(0).unwrap();
