@@ -48,7 +48,7 @@
 //! - The clocks of a virtual machine that is paused, or restored with its memory, continue from their old
 //!   values. Nothing inside the machine can know that its lease has ended.
 //!
-//! In these cases, only the storage or the host can fence the node; `docs/operating/install.md` says how.
+//! In these cases, only the storage or the host can fence the node; `docs/operating/storage.md` says how.
 //!
 //! The timer's SIGKILL has no effect on a process that has id 1 in its PID namespace. In such a process, the
 //! self-fence thread calls `_exit` at its next check instead. Only the parent `smbd` can have that id, and it

@@ -69,6 +69,8 @@ pub struct TrialResult {
 /// The cluster under test, and a client.
 #[derive(Debug)]
 pub struct FailoverBenchmark {
+    /// Whether a failover waits for a storage fence.
+    pub has_fence: bool,
     comparison: Comparison,
     cluster: Cluster,
     client: Client,
@@ -76,17 +78,19 @@ pub struct FailoverBenchmark {
 }
 
 impl FailoverBenchmark {
-    /// Starts the cluster.
+    /// Starts the cluster. As root, a reference site has a fence.
     pub async fn start(
         comparison: Comparison,
         program: PathBuf,
         given: &SambaTools,
         profile: Profile,
     ) -> Result<Self> {
-        let options = comparison.cluster(program, comparison.tools(given)?);
+        let mut options = comparison.cluster(program, comparison.tools(given)?);
+        options.fence_agent = options.clusterd && crate::machines::has_entered_network();
+        let has_fence = options.fence_agent;
         let cluster = Cluster::start(options.with_profile(profile)).await?;
         let client = Client::new(cluster.credentials());
-        Ok(Self { comparison, cluster, client, files_used: 0 })
+        Ok(Self { has_fence, comparison, cluster, client, files_used: 0 })
     }
 
     /// Opens the client's files on the victim, injects the fault, and reclaims the files at the other nodes.

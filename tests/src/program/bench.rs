@@ -684,6 +684,7 @@ async fn peers(arguments: &Arguments) -> Result<Value, Box<dyn Error>> {
 }
 
 async fn deaths(mut trials: FailoverBenchmark, times: usize) -> Result<Value, Box<dyn Error>> {
+    println!("Storage fence: {}.", if trials.has_fence { "yes" } else { "no" });
     println!(
         "Milliseconds from the signal until the client has all its handles; CTDB's own recovery beside it."
     );
