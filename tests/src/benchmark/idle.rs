@@ -1,6 +1,6 @@
 //! Measures the resources that a cluster uses while its clients are idle.
 
-use std::{fs, path::Path, process::Command, time::Duration};
+use std::{fs, process::Command, time::Duration};
 
 use anyhow::{Context, Result};
 
@@ -22,8 +22,8 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// The resources that the leader of an idle cluster uses in one day. Followers use less.
 #[derive(Clone, Copy, Debug)]
 pub struct IdleDay {
-    /// The number of bytes that the leader's sidecar writes to the disk, not counting the file system's
-    /// journal.
+    /// The number of bytes that the leader's sidecar writes to its log and checkpoint, not counting the file
+    /// system's journal.
     pub written: f64,
     /// The number of bytes that the leader's sidecar sends over TCP, including the overhead of TLS.
     pub sent: f64,
@@ -84,21 +84,18 @@ impl IdleDay {
     }
 }
 
-/// Returns the number of bytes that a sidecar has written to disk. Writes by its main thread and its liveness
-/// thread are subtracted, because these threads write only to the run directory. That directory is on a disk
-/// in this benchmark, but in memory on a real node.
+/// Returns the number of bytes that a sidecar has written to its log and its checkpoint.
+///
+/// Its other threads dirty mapped pages of the run directory and of Samba's databases, which count again
+/// after each writeback. These files are on a disk in this benchmark, but in memory on a real node.
 fn written_by(sidecar: i32) -> Result<f64> {
-    let written = |dir: &Path| -> Result<f64> {
-        let io = fs::read_to_string(dir.join("io"))?;
-        let bytes = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
-        Ok(bytes.context("this kernel does not count writes")?.parse()?)
-    };
-    let process = Path::new("/proc").join(sidecar.to_string());
-    let mut bytes = written(&process)?;
-    for thread in fs::read_dir(process.join("task"))?.flatten().map(|entry| entry.path()) {
-        let is_liveness = fs::read_to_string(thread.join("comm")).is_ok_and(|name| name.trim() == "liveness");
-        if is_liveness || thread.ends_with(sidecar.to_string()) {
-            bytes -= written(&thread)?;
+    let mut bytes = 0.0;
+    for thread in fs::read_dir(format!("/proc/{sidecar}/task"))?.flatten().map(|entry| entry.path()) {
+        let name = fs::read_to_string(thread.join("comm")).unwrap_or_default();
+        if name.starts_with("chunked_wal") || name.starts_with("sled-io") {
+            let io = fs::read_to_string(thread.join("io"))?;
+            let written = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
+            bytes += written.context("this kernel does not count writes")?.parse::<f64>()?;
         }
     }
     Ok(bytes)
