@@ -14,8 +14,9 @@ fn a_share_with_an_address_of_its_own_moves_with_its_handles_and_goes_back_if_a_
         let (own, common) = (Machine::free_address(), Machine::free_ipv6_address());
         let mut options = with_share_apart(PROJECTS).on(machines).with_public_address();
         options.smbd.shares_apart.push("third".to_owned());
+        // Without a preferred node, the two addresses may begin on different nodes.
         options.public_addresses = format!(
-            r#"{{ address = "{own}", shares = ["{PROJECTS}"] }}, {{ address = "{common}", shares = ["{SHARE}", "third"] }}"#
+            r#"{{ address = "{own}", shares = ["{PROJECTS}"], preferred_node = 1 }}, {{ address = "{common}", shares = ["{SHARE}", "third"], preferred_node = 1 }}"#
         );
         let Logged(cluster) = &mut Logged(Cluster::start(options).await.unwrap());
         cluster.wait_for_protection(0).await.unwrap();
