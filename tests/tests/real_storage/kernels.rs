@@ -210,7 +210,14 @@ fn on_drbd_an_outdated_standby_is_found_and_all_handles_survive_a_power_cut() {
         guests.start("drbd");
         run(1, "drbdadm disconnect r0");
         guests.until_status("(files2): a DRBD replica cannot take over");
-        assert!(guests.holdfast("nodes drain 1").contains("DRBD"));
+        // A node without clients may always be drained.
+        let client = Client { request_timeout: wait::LIMIT, ..Client::new(site.credentials()) };
+        let (session, share) = connect(&client, ADDRESSES[0]).await;
+        let open = open_durable(&share, "report").await;
+        let refusal = guests.holdfast("nodes drain 1");
+        assert!(refusal.contains("DRBD") && !refusal.contains("is drained"), "{refusal}");
+        open.close().await.unwrap();
+        session.logoff().await.unwrap();
         run(1, "drbdadm adjust all");
         guests.until_status(ONLY_A_DRILL_IS_MISSING);
         guests.fail_over(0, |guests| guests.processes[0].kill().unwrap()).await;
