@@ -94,7 +94,7 @@ pub enum Turn {
     First,
     /// The node may be unable to take over.
     Later,
-    /// The node is known to do worse than another one.
+    /// The node cannot take over, and another one can or soon may.
     Last,
 }
 

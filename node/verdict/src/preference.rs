@@ -1,50 +1,70 @@
-//! Remembers which nodes were better suited to take over than this one, before a failover began.
+//! Remembers which nodes could take over most recently.
 //!
 //! The verdict promises that a node which cannot take over leaves a public address to one that can. But
-//! during a failover, the checks of all nodes may wait for the dead one, and then show no difference between
-//! them.
+//! during a failover, the checks of all nodes may wait for the dead one, and then no node can. The healthy
+//! ones pass their checks again as soon as the dead node is fenced, so the address has to wait for them.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 
 use proto::pb::ops::v1::NodeStatus;
 
-use crate::Verdict;
-
-/// The nodes that can take over while this node cannot.
+/// For each node, the last verdict in which it could take over.
 #[derive(Debug, Default)]
-pub struct BetterNodes {
-    /// For each node, when the difference was first and last seen.
-    seen: BTreeMap<u64, (Instant, Instant)>,
+pub struct LastAble {
+    /// How many verdicts there have been.
+    verdicts: u64,
+    of_nodes: BTreeMap<u64, u64>,
 }
 
-impl BetterNodes {
-    /// Takes in a new verdict. Returns whether a better node than `own` is alive.
-    ///
-    /// A death goes unnoticed for up to `node_down_after`, and may cause a difference meanwhile. So only a
-    /// difference that has lasted longer counts.
-    pub fn update(
-        &mut self,
-        verdict: &Verdict,
-        own: &NodeStatus,
-        now: Instant,
-        node_down_after: Duration,
-    ) -> bool {
-        let is_failing_over =
-            !verdict.waits.is_empty() || verdict.nodes.iter().any(|it| it.up && !it.is_reachable);
-        let alive = || {
-            verdict
-                .nodes
-                .iter()
-                .filter(|node| node.up && node.is_reachable && node.drain.is_none() && !node.is_unhealthy)
+impl LastAble {
+    /// Takes in the nodes of a new verdict. Returns whether `own` has to give way: it cannot take over, and
+    /// another node in service could at least as recently.
+    pub fn update(&mut self, nodes: &[NodeStatus], own: &NodeStatus) -> bool {
+        self.verdicts += 1;
+        let able = nodes.iter().filter(|node| node.can_take_over);
+        self.of_nodes.extend(able.map(|node| (node.node_id, self.verdicts)));
+        let others = nodes.iter().filter(|node| node.node_id != own.node_id);
+        let in_service =
+            others.filter(|it| it.up && it.is_reachable && it.drain.is_none() && !it.is_unhealthy);
+        let mut last_able = in_service.filter_map(|node| self.of_nodes.get(&node.node_id));
+        !own.can_take_over && last_able.any(|other| Some(other) >= self.of_nodes.get(&own.node_id))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether the first node gives way after these verdicts. Each has one letter for each node: `a` if it is
+    /// able to take over, `u` if it is unable, and `d` if it is dead.
+    fn gives_way(verdicts: &str) -> bool {
+        let node = |(node_id, state)| NodeStatus {
+            node_id,
+            up: true,
+            is_reachable: state != 'd',
+            can_take_over: state == 'a',
+            ..NodeStatus::default()
         };
-        if !is_failing_over {
-            let better = alive().filter(|node| node.can_take_over && !own.can_take_over);
-            let first_seen = |id| self.seen.get(&id).map_or(now, |(first, _)| *first);
-            self.seen = better.map(|node| (node.node_id, (first_seen(node.node_id), now))).collect();
-        }
-        alive()
-            .filter_map(|node| self.seen.get(&node.node_id))
-            .any(|(first, last)| *last - *first > node_down_after)
+        let mut last_able = LastAble::default();
+        verdicts.split(' ').fold(false, |_, verdict| {
+            let nodes = Vec::from_iter((0..).zip(verdict.chars()).map(node));
+            last_able.update(&nodes, &nodes[0])
+        })
+    }
+
+    #[test]
+    fn a_faulty_node_gives_way_although_a_death_stops_the_checks_of_all_nodes() {
+        assert!(gives_way("aaa uaa uud"));
+        assert!(gives_way("aaa uaa uuu uud"), "the checks stop before the death is noticed");
+        assert!(gives_way("aaa uud"), "the fault may have begun together with the death");
+        assert!(gives_way("uaa uud"), "the node has never been able");
+    }
+
+    #[test]
+    fn the_best_survivor_does_not_give_way() {
+        assert!(!gives_way("aaa uud aad"));
+        assert!(!gives_way("aaa aua uud"));
+        assert!(!gives_way("aa ua ud"), "it is the only one");
+        assert!(!gives_way("uua uud"), "no survivor has ever been able");
     }
 }

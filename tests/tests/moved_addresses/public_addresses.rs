@@ -186,7 +186,6 @@ fn after_a_fence_the_address_avoids_the_node_that_could_not_take_over_before() {
         let open = open_durable(&share, "document").await;
         let is_known = |it: &StatusResponse| !it.nodes[broken].can_take_over && it.nodes[sound].can_take_over;
         cluster.wait_until("the difference", broken, is_known).await.unwrap();
-        wait::let_pass("the time for which it must last", Duration::from_secs(6)).await;
 
         machines[serving].unplug();
         cluster.kill(serving).unwrap();

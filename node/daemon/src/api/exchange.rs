@@ -248,11 +248,10 @@ impl Parts {
     fn pass_on_verdict(&self, verdict: &Verdict) {
         let here = self.raft.id().0;
         let Some(own) = verdict.nodes.iter().find(|node| node.node_id == here) else { return };
-        let node_down_after = self.raft.timeouts().now().node_down_after();
-        let is_worse = self.reports.better_nodes.lock().update(verdict, own, Instant::now(), node_down_after);
+        let gives_way = self.reports.last_able.lock().update(&verdict.nodes, own);
         self.own_addresses.set_turn(match () {
             () if self.config.samba.is_none() => Turn::First,
-            () if is_worse => Turn::Last,
+            () if gives_way => Turn::Last,
             () if verdict.is_last_resort(own) => Turn::Later,
             () => Turn::First,
         });

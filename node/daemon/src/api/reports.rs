@@ -37,7 +37,7 @@ pub(crate) struct Reports {
     /// exchange.
     pub(super) exchanged_at: tokio::sync::Mutex<Option<Instant>>,
     pub(super) counted: Mutex<Counted>,
-    pub(super) better_nodes: Mutex<verdict::preference::BetterNodes>,
+    pub(super) last_able: Mutex<verdict::preference::LastAble>,
 }
 
 /// The last count of the replicated opens.
