@@ -234,6 +234,9 @@ impl Ctdbd {
             {
                 text = self.ask("status").await;
                 let status = parse_status(&text).filter(is_healthy);
+                if text.contains("UNHEALTHY") && self.has_missed_first_recovery().await {
+                    self.ask("recover").await;
+                }
                 (status.is_some() || !self.is_running()).then_some(status)
             },
             "the nodes {nodes:?} to be recovered and healthy"
@@ -245,6 +248,20 @@ impl Ctdbd {
         };
         let log = last_lines(&[&self.log_file()]);
         bail!("ctdbd {} {problem}; `ctdb status` says:\n{text}\nand the end of its log:\n{log}", self.pnn)
+    }
+
+    /// Whether the first recovery has ended without `ctdbd` noticing, as happens rarely on a busy machine.
+    /// Only the end of another recovery lets it start up.
+    async fn has_missed_first_recovery(&self) -> bool {
+        let is_between = async || {
+            self.ask("runstate").await.trim() == "FIRST_RECOVERY"
+                && self.ask("status").await.contains("Recovery mode:NORMAL")
+        };
+        // Every start passes through this state briefly.
+        is_between().await && {
+            tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+            is_between().await
+        }
     }
 
     /// The daemon's current status, or `None` if it does not answer.
