@@ -5,7 +5,7 @@
 //!
 //! Each node acquires free addresses itself, because no other node knows whether it can use them. For a free
 //! address, all nodes compute the same ranking of candidates. The first candidate tries at once, and the
-//! others after increasing delays.
+//! others after increasing delays. A node that may be unable to take over also waits for its [`Turn`].
 //!
 //! Once clients have used an address, a live node keeps the address until the node is drained. An operator
 //! can start the drain, or the node can drain itself. Moving the address without a drain would not help. The

@@ -235,6 +235,13 @@ impl Verdict {
         !node.up || node.is_unhealthy || is_worse || is_unproved(node)
     }
 
+    /// Whether a node may have died so recently that its clients still wait.
+    pub fn is_failing_over(&self) -> bool {
+        let is_recent =
+            |wait: &Wait| wait.awaited() != Awaited::Drain && wait.lasted_ms < CLIENTS_WAIT_MAX_MS;
+        !self.has_quorum || self.waits.iter().any(is_recent)
+    }
+
     /// Returns the ids of the nodes that are fit to take over clients. To be fit, a node must also be able to
     /// fence the node that currently serves those clients.
     pub fn able(&self) -> impl Iterator<Item = u64> {

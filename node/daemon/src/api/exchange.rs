@@ -248,7 +248,7 @@ impl Parts {
     fn pass_on_verdict(&self, verdict: &Verdict) {
         let here = self.raft.id().0;
         let Some(own) = verdict.nodes.iter().find(|node| node.node_id == here) else { return };
-        let gives_way = self.reports.last_able.lock().update(&verdict.nodes, own);
+        let gives_way = self.reports.able_nodes.lock().update(&verdict.nodes, own, verdict.is_failing_over());
         self.own_addresses.set_turn(match () {
             () if self.config.samba.is_none() => Turn::First,
             () if gives_way => Turn::Last,

@@ -37,7 +37,7 @@ pub(crate) struct Reports {
     /// exchange.
     pub(super) exchanged_at: tokio::sync::Mutex<Option<Instant>>,
     pub(super) counted: Mutex<Counted>,
-    pub(super) last_able: Mutex<verdict::preference::LastAble>,
+    pub(super) able_nodes: Mutex<verdict::preference::AbleNodes>,
 }
 
 /// The last count of the replicated opens.
