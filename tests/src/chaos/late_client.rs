@@ -173,9 +173,15 @@ impl LateClient {
         let mut since = Instant::now() - lead;
         loop {
             until_timeout_has_passed(shared).await;
-            let injected_at =
-                shared.oracle.count(|account| account.injected.as_ref().map(|injected| injected.at));
-            if injected_at.is_none_or(|injected_at| injected_at < since) {
+            let Some(injected) = shared.oracle.count(|account| account.injected.clone()) else { return true };
+            // These faults may kill a node that has no clients. Cluster time stands still until that node is
+            // fenced, and no client notices it.
+            let may_kill_unnoticed =
+                matches!(injected.fault, Fault::Aftershock | Fault::DrainThenLeader | Fault::DrainThenNode);
+            if shared.has_fence && may_kill_unnoticed {
+                return false;
+            }
+            if injected.at < since {
                 return true;
             }
             if lives {
