@@ -83,7 +83,7 @@ impl Model {
         let (share, state) = (self.share.clone(), &self.cluster.state);
         let (job, serving) = (state.running_job(&share).cloned(), state.serving_node(&share));
         match (action, job) {
-            (Action::Begin(kind, to, overwrite), _) => {
+            (Action::Begin(kind, to, overwrite), running) => {
                 let is_source = |node: &NodeId| *node != to && state.has_current_copy(*node, &share);
                 let from = (1..=3).map(NodeId).find(is_source).map(|node| self.owner(node));
                 let is_copy = kind != JobKind::Disaster && !state.has_current_copy(to, &share);
@@ -98,10 +98,9 @@ impl Model {
                     force: true,
                     overwrite,
                 };
-                if self.change(PlacementChange::Begin { share, order }) == Outcome::Updated
-                    && overwrite
-                    && is_copy
-                {
+                let has_begun = self.change(PlacementChange::Begin { share, order }) == Outcome::Updated;
+                assert!(!has_begun || running.is_none(), "a job has replaced {running:?}");
+                if has_begun && overwrite && is_copy {
                     self.stranded.clear();
                 }
             }
