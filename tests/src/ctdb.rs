@@ -253,13 +253,14 @@ impl Ctdbd {
     /// Whether the first recovery has ended without `ctdbd` noticing, as happens rarely on a busy machine.
     /// Only the end of another recovery lets it start up.
     async fn has_missed_first_recovery(&self) -> bool {
+        /// Every start passes through this state, in less than this time.
+        const PASSES_WITHIN: std::time::Duration = std::time::Duration::from_secs(3);
         let is_between = async || {
             self.ask("runstate").await.trim() == "FIRST_RECOVERY"
                 && self.ask("status").await.contains("Recovery mode:NORMAL")
         };
-        // Every start passes through this state briefly.
         is_between().await && {
-            tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+            tokio::time::sleep(PASSES_WITHIN).await;
             is_between().await
         }
     }

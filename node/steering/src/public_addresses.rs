@@ -93,8 +93,10 @@ pub enum Turn {
     /// The node can take over, or no node is known to do better.
     First,
     /// The node may be unable to take over.
-    Later,
-    /// The node cannot take over, and another one can or soon may.
+    Second,
+    /// The node fails its checks during a failover, and another one passes them or soon may.
+    Third,
+    /// The node has failed its checks since before the failover, and another one has not.
     Last,
 }
 
@@ -185,7 +187,7 @@ impl OwnAddresses {
         lease: Arc<ServiceLease>,
     ) -> Self {
         let (warning, machine, settled) = Default::default();
-        let turn = watch::Sender::new(if has_samba { Turn::Later } else { Turn::First });
+        let turn = watch::Sender::new(if has_samba { Turn::Second } else { Turn::First });
         Self { list, has_samba, replica, lease, warning, machine, turn, settled }
     }
 

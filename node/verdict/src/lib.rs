@@ -235,7 +235,7 @@ impl Verdict {
         !node.up || node.is_unhealthy || is_worse || is_unproved(node)
     }
 
-    /// Whether a node may have died so recently that its clients still wait.
+    /// Whether clients may still wait, because a node has died or a share has moved a short time ago.
     pub fn is_failing_over(&self) -> bool {
         let is_recent =
             |wait: &Wait| wait.awaited() != Awaited::Drain && wait.lasted_ms < CLIENTS_WAIT_MAX_MS;

@@ -12,12 +12,19 @@ use proto::pb::ops::v1::NodeStatus;
 #[derive(Debug, Default)]
 pub struct AbleNodes(BTreeSet<u64>);
 
+/// Why a node leaves a free address to another one that could take over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Yield {
+    /// It could take over, but fails its checks during the failover. They may only wait for the dead node, or
+    /// a fault may have begun together with the death.
+    Unconfirmed,
+    /// It could not take over even before the failover.
+    Faulty,
+}
+
 impl AbleNodes {
-    /// Takes in the nodes of a new verdict. Returns whether `own` has to give way to another node.
-    ///
-    /// A fault may begin together with the death. So a node that was able also gives way, until it passes its
-    /// checks again.
-    pub fn update(&mut self, nodes: &[NodeStatus], own: &NodeStatus, is_failing_over: bool) -> bool {
+    /// Takes in the nodes of a new verdict. Returns why `own` has to yield to another node, if it has to.
+    pub fn update(&mut self, nodes: &[NodeStatus], own: &NodeStatus, is_failing_over: bool) -> Option<Yield> {
         let able = BTreeSet::from_iter(nodes.iter().filter(|it| it.can_take_over).map(|it| it.node_id));
         // A death can stop all checks before it is noticed.
         if !is_failing_over && !able.is_empty() {
@@ -26,8 +33,13 @@ impl AbleNodes {
         let is_in_service =
             |it: &NodeStatus| it.up && it.is_reachable && it.drain.is_none() && !it.is_unhealthy;
         let mut others = nodes.iter().filter(|node| node.node_id != own.node_id && is_in_service(node));
-        others.any(|node| self.0.contains(&node.node_id))
-            && (!self.0.contains(&own.node_id) || (is_failing_over && !own.can_take_over))
+        if !others.any(|node| self.0.contains(&node.node_id)) {
+            None
+        } else if !self.0.contains(&own.node_id) {
+            Some(Yield::Faulty)
+        } else {
+            (is_failing_over && !own.can_take_over).then_some(Yield::Unconfirmed)
+        }
     }
 }
 
@@ -35,9 +47,9 @@ impl AbleNodes {
 mod tests {
     use super::*;
 
-    /// Whether the first node gives way after these verdicts. Each has one letter for each node: `a` if it is
+    /// Why the first node yields after these verdicts. Each has one letter for each node: `a` if it is
     /// able to take over, `u` if it is unable, and `d` if it has just died.
-    fn gives_way(verdicts: &str) -> bool {
+    fn yields(verdicts: &str) -> Option<Yield> {
         let node = |(node_id, state)| NodeStatus {
             node_id,
             up: true,
@@ -46,26 +58,33 @@ mod tests {
             ..NodeStatus::default()
         };
         let mut able = AbleNodes::default();
-        verdicts.split(' ').fold(false, |_, verdict| {
+        verdicts.split(' ').fold(None, |_, verdict| {
             let nodes = Vec::from_iter((0..).zip(verdict.chars()).map(node));
             able.update(&nodes, &nodes[0], verdict.contains('d'))
         })
     }
 
     #[test]
-    fn a_faulty_node_gives_way_whatever_a_death_does_to_the_checks() {
-        assert!(gives_way("aaa uaa uud"));
-        assert!(gives_way("aaa uaa uuu uud"), "the checks stop before the death is noticed");
-        assert!(gives_way("aaa uaa aud"), "its fault is put down to the death");
-        assert!(gives_way("aaa uud"), "its fault may have begun together with the death");
+    fn a_faulty_node_yields_whatever_a_death_does_to_the_checks() {
+        let faulty = Some(Yield::Faulty);
+        assert_eq!(yields("aaa uaa uud"), faulty);
+        assert_eq!(yields("aaa uaa uuu uud"), faulty, "the checks stop before the death is noticed");
+        assert_eq!(yields("aaa uaa aud"), faulty, "its fault is put down to the death");
+        assert_eq!(yields("aaa uud"), Some(Yield::Unconfirmed), "its fault may have begun with the death");
     }
 
     #[test]
-    fn the_best_survivor_does_not_give_way() {
-        assert!(!gives_way("aaa uad uud aud"));
-        assert!(!gives_way("aaa aua uud"));
-        assert!(!gives_way("uaa aaa aad"), "it has been repaired");
-        assert!(!gives_way("aa ua ud"), "it is the only one");
-        assert!(!gives_way("aaa uuu"), "all have the same fault");
+    fn survivors_whose_checks_wait_are_told_from_a_faulty_one() {
+        assert_eq!(yields("aaaa aaua uuud"), Some(Yield::Unconfirmed));
+        assert_eq!(yields("aaaa uaaa uuud"), Some(Yield::Faulty));
+    }
+
+    #[test]
+    fn the_best_survivor_does_not_yield() {
+        assert_eq!(yields("aaa uad uud aud"), None);
+        assert_eq!(yields("aaa aua uud"), None);
+        assert_eq!(yields("uaa aaa aad"), None, "it has been repaired");
+        assert_eq!(yields("aa ua ud"), None, "it is the only one");
+        assert_eq!(yields("aaa uuu"), None, "all have the same fault");
     }
 }

@@ -19,6 +19,7 @@ use support::health_warning::Topic;
 use support::tasks;
 use tokio::time::sleep;
 use verdict::Verdict;
+use verdict::preference::Yield;
 
 use super::parts::Parts;
 
@@ -248,12 +249,13 @@ impl Parts {
     fn pass_on_verdict(&self, verdict: &Verdict) {
         let here = self.raft.id().0;
         let Some(own) = verdict.nodes.iter().find(|node| node.node_id == here) else { return };
-        let gives_way = self.reports.able_nodes.lock().update(&verdict.nodes, own, verdict.is_failing_over());
-        self.own_addresses.set_turn(match () {
-            () if self.config.samba.is_none() => Turn::First,
-            () if gives_way => Turn::Last,
-            () if verdict.is_last_resort(own) => Turn::Later,
-            () => Turn::First,
+        let yields = self.reports.able_nodes.lock().update(&verdict.nodes, own, verdict.is_failing_over());
+        self.own_addresses.set_turn(match yields {
+            _ if self.config.samba.is_none() => Turn::First,
+            Some(Yield::Faulty) => Turn::Last,
+            Some(Yield::Unconfirmed) => Turn::Third,
+            None if verdict.is_last_resort(own) => Turn::Second,
+            None => Turn::First,
         });
         if let Some(service) = self.smb_service.get() {
             let near = verdict.nodes.iter().filter(|node| verdict::are_at_one_site(node, own));
