@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use samba::Layout;
-use samba::records::{BrlockEntry, LOCKING_PRELUDE, file_key, lease_record_key};
-use shim_protocol::{FilterKey, PageWriter};
-use statedb::{DurableFileId, FileKey, NameHash, OpenDescription};
+use samba::records::{BrlockEntry, LOCKING_PRELUDE, file_key, file_of_key, lease_record_key};
+use shim_protocol::{ANY_FILE, FilterKey, PageWriter};
+use statedb::{DurableFileId, FileKey, NameHash, OpenDescription, State};
 
 use crate::drop_one;
 
@@ -99,15 +99,10 @@ impl KeyFilter {
         self.inner.lock().files.contains_key(&file)
     }
 
-    /// Sets the files that have a pending deletion. `smbd` asks the sidecar before it opens or changes such a
-    /// file.
-    pub(crate) fn set_deleted_files(&self, files: BTreeSet<FileKey>) {
-        let mut inner = self.inner.lock();
-        let before = std::mem::take(&mut inner.deleted);
-        let keys = |file: &FileKey| Keys { file: *file, lease: None, deletes_file: true };
-        files.difference(&before).for_each(|file| inner.count_up(keys(file)));
-        before.difference(&files).for_each(|file| inner.count_down(keys(file)));
-        inner.deleted = files;
+    /// Tracks the files that have a pending deletion in `state`. `smbd` asks the sidecar before it opens or
+    /// changes such a file.
+    pub(crate) fn follow_deletions(&self, state: &State) {
+        self.inner.lock().follow_deletions(state);
     }
 
     /// Sets the names for which a CREATE is recorded. `smbd` asks the sidecar before it uses such a name.
@@ -157,19 +152,35 @@ impl KeyFilter {
         if is_elsewhere { page.insert(key) } else { page.remove(key) }
     }
 
-    /// Forgets an open.
-    pub(crate) fn forget(&self, id: DurableFileId) {
+    /// Forgets an open that `state` does not have. If the open has left a pending deletion, its file stays
+    /// tracked. During a gap, a client could save the file without cancelling the deletion.
+    pub(crate) fn forget(&self, id: DurableFileId, state: &State) {
         self.mark_remote_open(id, false);
         let mut inner = self.inner.lock();
         let Some(keys) = inner.opens.remove(&id) else { return };
         if let Some(id) = samba_id(id) {
             inner.page.remove(FilterKey::Open(id));
         }
+        if state.delete_pending(keys.file).is_some() && !inner.deleted.contains(&keys.file) {
+            inner.follow_deletions(state);
+        }
         inner.count_down(keys);
     }
 }
 
 impl Inner {
+    fn follow_deletions(&mut self, state: &State) {
+        let mut files = BTreeSet::from_iter(state.deletes_pending().map(|(file, _)| file));
+        if !files.is_empty() {
+            files.extend(file_of_key(&ANY_FILE));
+        }
+        let before = std::mem::take(&mut self.deleted);
+        let keys = |file: &FileKey| Keys { file: *file, lease: None, deletes_file: true };
+        files.difference(&before).for_each(|file| self.count_up(keys(file)));
+        before.difference(&files).for_each(|file| self.count_down(keys(file)));
+        self.deleted = files;
+    }
+
     fn count_up(&mut self, keys: Keys) {
         let opens = self.files.entry(keys.file).or_default();
         *opens += 1;
@@ -214,22 +225,28 @@ fn samba_id(id: DurableFileId) -> Option<u32> {
 mod tests {
     use std::ffi::CString;
     use std::os::unix::ffi::OsStrExt;
+    use std::path::Path;
 
     use shim_protocol::{Limits, PageReader};
-    use statedb::fixtures;
+    use statedb::{Request, fixtures};
 
     use super::*;
+
+    fn open_in(directory: &Path) -> (KeyFilter, PageReader) {
+        shim_protocol::make_private_dir(directory).expect("a private directory");
+        let path = directory.join(shim_protocol::PAGE_FILE);
+        let limits = Limits { fence_tick_ns: 1, opens_max: 0 };
+        let key_filter = KeyFilter::new(PageWriter::open(&path, limits).expect("a page"));
+        let path = CString::new(path.as_os_str().as_bytes()).expect("a path");
+        (key_filter, PageReader::open(&path).expect("a page"))
+    }
 
     #[test]
     fn a_file_is_marked_as_shared_while_several_opens_have_it() {
         let directory = tempfile::tempdir().expect("a directory");
-        shim_protocol::make_private_dir(directory.path()).expect("a private directory");
-        let path = directory.path().join(shim_protocol::PAGE_FILE);
-        let limits = Limits { fence_tick_ns: 1, opens_max: 0 };
-        let key_filter = KeyFilter::new(PageWriter::open(&path, limits).expect("a page"));
-        let page =
-            PageReader::open(&CString::new(path.as_os_str().as_bytes()).expect("a path")).expect("a page");
+        let (key_filter, page) = open_in(directory.path());
 
+        let empty = State::new(statedb::Limits::DEFAULT);
         let one = fixtures::description(1);
         let other = OpenDescription { file: one.file, ..fixtures::description(2) };
         let file = file_key(one.file);
@@ -238,10 +255,10 @@ mod tests {
         assert_eq!(seen(), (true, false));
         key_filter.track(&other);
         assert_eq!(seen(), (true, true));
-        key_filter.forget(one.durable_file_id);
+        key_filter.forget(one.durable_file_id, &empty);
         assert_eq!(seen(), (true, false));
         let restart_with = |opens: &[&OpenDescription]| {
-            let key_filter = KeyFilter::new(PageWriter::open(&path, limits).expect("a page"));
+            let (key_filter, _) = open_in(directory.path());
             key_filter.begin_with(opens.iter().copied());
             key_filter
         };
@@ -249,7 +266,29 @@ mod tests {
         assert_eq!(seen(), (true, true));
         let key_filter = restart_with(&[&one]);
         assert_eq!(seen(), (true, false));
-        key_filter.forget(one.durable_file_id);
+        key_filter.forget(one.durable_file_id, &empty);
+        assert_eq!(seen(), (false, false));
+    }
+
+    #[test]
+    fn a_file_stays_marked_when_its_open_leaves_a_pending_deletion() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (key_filter, page) = open_in(directory.path());
+        let open = OpenDescription { delete_on_close: true, ..fixtures::description(1) };
+        let (id, file) = (open.durable_file_id, file_key(open.file));
+        let seen = || (page.may_track_file(&file), page.may_delete_file(&file));
+        let mut server = fixtures::OneServer::new();
+        server.ask(Request::ServeShare(open.share.clone()));
+        server.ask(Request::Grant(Box::new(open.clone())));
+        key_filter.track(&open);
+
+        server.ask(Request::Disconnect(id));
+        server.ask(Request::Close(id));
+        key_filter.forget(id, &server.state);
+        assert_eq!(seen(), (true, true));
+
+        server.ask(Request::FileDeleted(open.file));
+        key_filter.follow_deletions(&server.state);
         assert_eq!(seen(), (false, false));
     }
 }

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use proto::pb::ops::v1::ShareReport;
 use samba::databases::{LocalDatabases, NonDurableOpen, PlaceError};
 use shim_protocol::{PageWriter, Reply, Request, TdbError};
-use statedb::{Directory, DurableFileId, NodeState, Owner, ShareName, State};
+use statedb::{Directory, DurableFileId, NodeState, Owner, ShareName};
 use steering::public_addresses::OwnAddresses;
 use support::error_chain::chain;
 use support::health_warning::HealthWarning;
@@ -142,7 +142,10 @@ impl SmbService {
         };
         let (registrar, reconciler) = Registrar::new(context, smbd, Arc::clone(&key_filter), mounts);
         // Copy the opens only now that the reconciler has subscribed to changes, so that no change is missed.
-        let opens = registrar.context.replica.read(State::copy_opens);
+        let opens = registrar.context.replica.read(|state| {
+            key_filter.follow_deletions(state);
+            state.copy_opens()
+        });
         os::run_blocking(move || {
             key_filter
                 .begin_with(opens.iter().map(|open| &open.description).filter(|open| !open.is_only_listed()))

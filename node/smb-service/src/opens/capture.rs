@@ -475,7 +475,7 @@ impl Capture {
         self.opens.key_filter.track(&description);
         let outcome = self.grant(&description).await?;
         if outcome != Outcome::Granted {
-            self.opens.key_filter.forget(description.durable_file_id);
+            self.opens.replica.read(|state| self.opens.key_filter.forget(description.durable_file_id, state));
             return Err(Refused::Rejected(outcome));
         }
         // Add the open to the key filter again. The reconciler removes an open from the filter if the cluster

@@ -83,6 +83,7 @@ impl Sidecar {
         let shares = Arc::new(Shares::new(&config, smb_conf.clone(), Arc::clone(&context.problems)));
         let smbd = Arc::new(SmbdSetup::new(&config, shares, Box::leak(Box::new(Machine(node)))));
         let key_filter = Arc::new(service::open_page(&dir, &context).expect("a page"));
+        replica.read(|state| key_filter.follow_deletions(state));
         replica.read(|state| key_filter.begin_with(state.opens().map(|open| &open.description)));
         let page = CString::new(dir.join(shim_protocol::PAGE_FILE).display().to_string()).expect("a path");
         world(|world| world.machine(node).page = PageReader::open(&page).ok());

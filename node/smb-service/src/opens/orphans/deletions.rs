@@ -27,7 +27,7 @@ use cluster::proposer::RequestError;
 use cluster::raft::StateChange;
 use parking_lot::Mutex;
 use samba::OpenImage;
-use samba::records::{file_key, file_of_key};
+use samba::records::file_key;
 use shim_protocol::paths::OUTSIDE_SHARE;
 use shim_protocol::{Deleted, Deletion, Reply};
 use statedb::{DeletePending, DeleteState, FileKey, Outcome, Request, ShareName};
@@ -168,13 +168,12 @@ impl Deletions {
         let due_here = DeleteState::Due(Some(self.opens.proposer.owner()));
         let mut work = self.work.lock();
         let pending: BTreeMap<_, _> = self.opens.replica.read(|state| {
+            self.opens.key_filter.follow_deletions(state);
             state
                 .deletes_pending()
                 .map(|(file, pending)| (file, (pending.state == due_here).then(|| pending.share.clone())))
                 .collect()
         });
-        let any = file_of_key(&shim_protocol::ANY_FILE).filter(|_| !pending.is_empty());
-        self.opens.key_filter.set_deleted_files(pending.keys().copied().chain(any).collect());
         work.jobs.retain(|file, _| pending.get(file).is_some_and(Option::is_some));
         let if_unmounted = self.opens.smbd.topology.if_unmounted();
         for (file, share) in pending.into_iter().filter_map(|(file, share)| Some((file, share?))) {

@@ -434,7 +434,7 @@ impl Reconciler {
                 current.to_clean.insert(open.description.file);
             }
         } else {
-            self.key_filter.forget(id);
+            self.key_filter.forget(id, state);
             self.crashed_processes.remove(id);
             current.failing_since.remove(&id);
         }
