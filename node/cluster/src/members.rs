@@ -98,6 +98,13 @@ impl Members {
         self.nodes.get(&id).filter(|member| member.standing != Standing::Retiring || votes())
     }
 
+    /// Whether the node with this id has yet to become a voter. In joint consensus, the old voters need a
+    /// majority of their own, so a new voter makes up for no failure yet.
+    pub fn is_joining(&self, id: u64) -> bool {
+        let is_entering = matches!(&self.voters.0[..], [old, new] if !old.contains(&id) && new.contains(&id));
+        is_entering || self.get(id).is_some_and(|member| member.standing == Standing::Joining)
+    }
+
     /// Whether the node with this id was permanently removed. An id above `last_node_id` does not count as
     /// removed, because it may belong to a node that has joined since this membership was committed.
     pub fn is_removed(&self, id: u64) -> bool {
@@ -324,6 +331,7 @@ mod tests {
         ] {
             members.advance(&healthy(present), is_settled, |_| true);
             assert_eq!(members.voters, voters);
+            assert_eq!(members.is_joining(4), voters != Voters::of(all));
         }
         assert_eq!(Members::try_from(pb::StoredMembership::from(&members)), Ok(members));
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use cluster::history::{ReplicatedHistory, opens_of};
 use cluster::liveness::PeerStatus;
-use cluster::members::{Member, Standing};
+use cluster::members::Member;
 use proto::pb::ops::v1::{self as pb, Awaited};
 use proto::pb::smb::v1::RemediationStep;
 use statedb::{DrainCause, Millis, Node, NodeId, NodeState, Owner, ShareName, State, StorageState};
@@ -101,7 +101,8 @@ impl Parts {
             let status = |(id, member): (u64, &Member)| {
                 let id = NodeId(id);
                 let peer = peers.iter().find(|peer| peer.node == id);
-                self.node_status(state, id, member, peer, of_nodes.remove(&id))
+                let status = self.node_status(state, id, member, peer, of_nodes.remove(&id));
+                pb::NodeStatus { is_joining: members.is_joining(id.0), ..status }
             };
             let nodes = Vec::from_iter(members.active().map(status));
             let addresses = self.moved_addresses(state);
@@ -191,7 +192,6 @@ impl Parts {
             name: member.name.clone(),
             shares_databases: state.databases().cluster().member(id).is_some(),
             is_remote: state.is_remote(id),
-            is_joining: member.standing == Standing::Joining,
             address: member.address.clone(),
             incarnation: node.map_or(0, |node| node.incarnation.0),
             up: node.is_some_and(|node| node.state == NodeState::Up),
