@@ -33,7 +33,8 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
     wait_for_metric(&cluster, leader, "holdfast_protected", 1.0).await;
     assert_eq!(http_get(&cluster, leader, "/livez").await, (200, "ok\n".to_owned()));
     let ready = |verdict: &str| (200, format!("ok\n{verdict}\n"));
-    let protected = ready("Protected: no file is open, and one more node may fail.");
+    let protected =
+        ready("Protected: 3 of 3 open files would survive a failover, and one more node may fail.");
     wait::until!(http_get(&cluster, dead, "/readyz").await == protected, "the readiness of the serving node");
     let is_spare = |(code, body): (_, String)| code == 503 && body.starts_with("other nodes serve");
     wait::until!(is_spare(http_get(&cluster, leader, "/readyz").await), "a spare that wants no clients");
