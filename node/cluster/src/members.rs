@@ -98,6 +98,11 @@ impl Members {
         self.nodes.get(&id).filter(|member| member.standing != Standing::Retiring || votes())
     }
 
+    /// Whether the voters are being changed by joint consensus.
+    pub fn is_joint(&self) -> bool {
+        self.voters.is_joint()
+    }
+
     /// Whether the node with this id has yet to become a voter. In joint consensus, the old voters need a
     /// majority of their own, so a new voter makes up for no failure yet.
     pub fn is_joining(&self, id: u64) -> bool {

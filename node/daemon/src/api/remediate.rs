@@ -59,13 +59,15 @@ impl Parts {
             known.into_iter().filter(|id| verdict.has_quorum && self.is_silent(*id, &verdict)).collect();
         let working = verdict.nodes.iter().filter(|node| node.votes).map(|node| NodeId(node.node_id));
         let votes = Votes { majority: verdict::majority(&verdict.nodes) as u64, working: working.collect() };
+        // Joint consensus needs two majorities, and `votes` describes only one.
+        let are_voters_changing = self.raft.members().is_joint();
         let moves_addresses = !self.addresses.get().is_empty();
         let is_leader = replica.is_leader();
         let suspects = replica.read(|state| remediation::suspects(state, &reports));
         self.smbd.checks.suspects.send_replace(suspects);
         replica.read(|state| {
             ages.advance(state, &reports, &silent, self.started_at.elapsed());
-            if !verdict.has_quorum || !is_leader {
+            if !verdict.has_quorum || !is_leader || are_voters_changing {
                 return None;
             }
             remediation::decide(&Cluster { state, reports: &reports, silent, votes, moves_addresses, ages })
