@@ -39,6 +39,12 @@ pub struct DeletePending {
 }
 
 impl DeletePending {
+    /// Whether a client has written to the file since, so that it must not be deleted.
+    #[must_use]
+    pub fn is_outdated(&self) -> bool {
+        self.file_state.is_some_and(|known| known.is_stale)
+    }
+
     /// The number of bytes that this pending deletion counts against its user's memory budget and against the
     /// cluster's. This never exceeds the size of the open that requested the deletion.
     pub(super) fn held_bytes(&self) -> u64 {

@@ -95,9 +95,14 @@ impl State {
     }
 
     /// Whether every open of the file already reflects an announcement that the SMB server `owner` repeats.
-    /// An open does not if it is newer than the first announcement, or has regained read caching since.
+    /// An open does not if it is newer than the first announcement, or has regained read caching since. Nor
+    /// does a deletion that has become pending since.
     #[must_use]
     pub fn reflects(&self, owner: Owner, report: &FileChanging) -> bool {
+        let outdates_deletion = report.changes_data && report.opens.is_empty();
+        if outdates_deletion && self.delete_pending(report.file).is_some_and(|it| !it.is_outdated()) {
+            return false;
+        }
         self.relations(owner, report.file, &report.opens).into_iter().all(|(id, relation)| {
             let Some(open) = self.opens.get(id) else { return true };
             let known = open.description.file_state.unwrap_or_default();
@@ -174,4 +179,28 @@ impl State {
 
 fn is_relaxed(open: &Open) -> bool {
     open.description.file_state.is_some_and(|known| known.is_relaxed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Request, fixtures};
+
+    #[test]
+    fn a_repeated_announcement_is_news_to_a_deletion_that_has_become_pending_since() {
+        let file_state = Some(FileState { is_changing: true, ..FileState::default() });
+        let open = OpenDescription { delete_on_close: true, file_state, ..fixtures::description(1) };
+        let (id, file) = (open.durable_file_id, open.file);
+        let mut server = fixtures::OneServer::new();
+        server.ask(Request::ServeShare(open.share.clone()));
+        server.ask(Request::Grant(Box::new(open)));
+        server.ask(Request::Disconnect(id));
+        server.ask(Request::Close(id));
+
+        let write = FileChanging { file, opens: Vec::new(), changes_data: true, is_dirty: false };
+        assert!(!server.state.reflects(server.owner, &write));
+        server.ask(Request::FileChanging(write.clone()));
+        assert!(server.state.delete_pending(file).is_some_and(|it| it.is_outdated()));
+        assert!(server.state.reflects(server.owner, &write));
+    }
 }
