@@ -1,8 +1,8 @@
 //! Follows an open from its CREATE to its close, and protects the open when it becomes durable.
 //!
 //! ```text
-//!   create_file       the last moment for a refusal: the gate, replays and pending deletions
-//!     openat          Samba has checked the access; next it breaks leases, purges orphans and truncates
+//!   create_file       the gate, replays and pending deletions
+//!     openat          the last moment for a refusal; next Samba breaks leases, purges orphans and truncates
 //!   durable_cookie    the open becomes durable, and in a `relaxed` share perhaps dirty
 //!   tdb_store         Samba stores the open as durable, and the cluster commits it while its file is synced
 //! ```
@@ -26,7 +26,7 @@ use crate::abi::cookie::DurableFlag;
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Name};
 use crate::abi::status::{SUCCESS, Status, UNEXPECTED_IO_ERROR};
 use crate::abi::vfs::{self, Handle, OpenHow, Word};
-use crate::abi::{Opaque, errno, keeping_errno};
+use crate::abi::{Opaque, errno, keeping_errno, set_errno};
 use crate::{connection, self_fence};
 
 /// FILE_OPENED and FILE_CREATED, two values of CreateAction (MS-SMB2 2.2.14).
@@ -81,6 +81,8 @@ thread_local! {
     static PENDING: Cell<Option<PendingOpen>> = const { Cell::new(None) };
     /// Whether Samba is opening a file for a client, other than in a reclaim.
     static IS_OPENING: Cell<bool> = const { Cell::new(false) };
+    /// The status with which [`openat`] has refused the current open, and for which there is no `errno`.
+    static REFUSAL: Cell<Option<Status>> = const { Cell::new(None) };
 }
 
 /// Called at the start of a CREATE to record which tree connect the request uses. A VFS operation would be
@@ -218,6 +220,7 @@ pub(super) unsafe extern "C" fn create_file(
         Some(conn) => stale_leases::around_open(conn, name, lease != 0, create),
         None => create(),
     };
+    let status = REFUSAL.take().filter(|_| status != SUCCESS).unwrap_or(status);
     IS_OPENING.set(outer);
     // SAFETY: Samba sets `result` if the call succeeds.
     let opened = (status == SUCCESS && of_client.is_some()).then(|| unsafe { result.read() }).flatten();
@@ -330,13 +333,18 @@ pub(super) unsafe extern "C" fn openat(
     fsp: Fsp,
     how: &OpenHow,
 ) -> c_int {
+    if how.flags & libc::O_ACCMODE != libc::O_RDONLY
+        && IS_OPENING.get()
+        && let Err(status) = deletion::check_open(fsp.conn(), fsp.base().unwrap_or(fsp).name(), true)
+    {
+        // It is too late to cancel. A deleter cannot see this open yet, and may unlink the file under it.
+        REFUSAL.set(Some(status));
+        set_errno(libc::EBUSY);
+        return -1;
+    }
     // SAFETY: the caller's arguments are passed through.
     let fd = unsafe { vfs::smb_vfs_call_openat(handle.next(), directory, name, fsp, how) };
-    if fd != -1 && how.flags & libc::O_ACCMODE != libc::O_RDONLY && IS_OPENING.get() {
-        // Ask the sidecar to cancel any pending deletion of the file. If it is too late to cancel, the client
-        // may still open the file, because the deleter process waits until the client has closed it again.
-        let _ = deletion::check_open(fsp.conn(), fsp.base().unwrap_or(fsp).name(), true);
-    } else if let Some(directory) = directory.filter(|_| fd == -1 && errno() == libc::ENOENT) {
+    if let Some(directory) = directory.filter(|_| fd == -1 && errno() == libc::ENOENT) {
         keeping_errno(|| lookups::missed_in(directory));
     }
     fd
