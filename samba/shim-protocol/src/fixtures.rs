@@ -111,10 +111,11 @@ fn about_changes() -> [Request; 2] {
     ]
 }
 
-fn before_a_create() -> [Request; 6] {
+fn before_a_create() -> [Request; 7] {
     [
         Request::Opening { file: [7; 24], path: b"a/b".to_vec(), may_write: true },
         Request::NextDeletion,
+        Request::Deleting { file: [7; 24] },
         Request::Deleted { file: [7; 24], result: Deleted::Failed, status: 0xC000_0022 },
         Request::Contending { file: [7; 24], access: 1 },
         Request::Creating(crate::Create {

@@ -46,7 +46,7 @@ use crate::file::{
 use crate::tdb::{Database, TdbError};
 
 /// The version of this protocol, checked in [`Request::Hello`].
-pub const PROTOCOL: u16 = 15;
+pub const PROTOCOL: u16 = 16;
 
 /// A wildcard file key that no real file has. While at least one file is waiting to be deleted, the sidecar
 /// also marks this key as due for deletion in the shared page. By looking up this key, `smbd` can tell
@@ -372,6 +372,12 @@ pub enum Request {
     /// [`Reply::Proceed`] if there is no such file. Only a deleter process sends this request (see
     /// [`crate::PageWriter::want_deleter`]).
     NextDeletion,
+    /// Asks whether the deletion still holds, now that the deleter keeps all writers out of the file. The
+    /// reply is [`Reply::Proceed`], or [`Reply::Skip`] if a client has saved the file meanwhile.
+    Deleting {
+        /// The key of the file in `locking.tdb`.
+        file: [u8; 24],
+    },
     /// Reports the result of a deletion.
     Deleted {
         /// The key of the file in `locking.tdb`.
@@ -708,6 +714,7 @@ messages!(Request {
     0x26 => Crash { pid },
     0x27 => Answered { tree_id, has_failed },
     0x28 => LoggingOn,
+    0x29 => Deleting { file },
     0x30 => TreeConnect { tree_id, share, is_home, is_smb1 },
     0x31 => EnterShare { tree_id, directory, device, follows_wide_links },
     0x32 => LeaveShare { tree_id },

@@ -92,7 +92,6 @@ impl Incarnation {
     async fn reply_to(&self, request: &Request, connection: &mut SmbdConnection) -> Result<Reply, Refused> {
         let process = connection.pid();
         let connect = |tree_id| TreeConnect { process, tree_id };
-        let share_of = |name| ShareName::new(&String::from_utf8_lossy(name));
         match *request {
             Request::TreeConnect { tree_id, ref share, is_home, is_smb1 } => {
                 let (share, client) = (share_of(share), connection.client_address());
@@ -136,21 +135,14 @@ impl Incarnation {
                 let record = RecordKey { database, key: key.clone() };
                 return Ok(self.coordination.mirror(record, stored.clone()).await);
             }
-            Request::Opening { file: shim_protocol::ANY_FILE, ref path, .. } => {
-                let share = share_of(path);
-                tokio::join!(self.coordination.wait_for_deletions(), self.deletions.finish_in(&share));
-            }
-            Request::Opening { file, ref path, may_write } => {
-                if !self.deletions.may_open(file_of(file), path, may_write).await? {
-                    return Ok(Reply::Refuse { tdb_error: TdbError::Exists });
-                }
+            Request::Opening { .. }
+            | Request::NextDeletion
+            | Request::Deleting { .. }
+            | Request::Deleted { .. } => {
+                return self.reply_about_deletion(request, process).await;
             }
             Request::Contending { .. } | Request::Creating(_) | Request::NotCreating { .. } => {
                 return self.reply_about_create(request, process).await;
-            }
-            Request::NextDeletion => return Ok(self.deletions.next(process).await),
-            Request::Deleted { file, result, status } => {
-                self.deletions.ended(file_of(file), result, status).await?
             }
             Request::Rehearse { port, ref result } => {
                 if let Ok(client) = connection.client_address().parse::<IpAddr>() {
@@ -170,6 +162,28 @@ impl Incarnation {
             Request::Store { .. } | Request::Delete { .. } | Request::Locks { .. } => {}
             Request::Unreported { .. } => {}
             _ => return Err(connection.unexpected(request.name(), "a request").into()),
+        }
+        Ok(Reply::Proceed)
+    }
+
+    /// Handles the requests about pending deletions.
+    async fn reply_about_deletion(&self, request: &Request, process: u32) -> Result<Reply, Refused> {
+        match *request {
+            Request::Opening { file: shim_protocol::ANY_FILE, ref path, .. } => {
+                let share = share_of(path);
+                tokio::join!(self.coordination.wait_for_deletions(), self.deletions.finish_in(&share));
+            }
+            Request::Opening { file, ref path, may_write } => {
+                if !self.deletions.may_open(file_of(file), path, may_write).await? {
+                    return Ok(Reply::Refuse { tdb_error: TdbError::Exists });
+                }
+            }
+            Request::NextDeletion => return Ok(self.deletions.next(process).await),
+            Request::Deleting { file } => return Ok(self.deletions.confirm(file_of(file)).await),
+            Request::Deleted { file, result, status } => {
+                self.deletions.ended(file_of(file), result, status).await?
+            }
+            _ => return Err(Refused::Message),
         }
         Ok(Reply::Proceed)
     }
@@ -246,4 +260,8 @@ impl Incarnation {
 fn root_of(directory: &[u8], device: u64, follows_wide_links: bool) -> Root {
     let directory = Directory::new(&String::from_utf8_lossy(directory));
     Root { directory, device: (device != 0).then_some(device), follows_wide_links }
+}
+
+fn share_of(name: &[u8]) -> ShareName {
+    ShareName::new(&String::from_utf8_lossy(name))
 }

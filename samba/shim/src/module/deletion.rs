@@ -6,10 +6,10 @@
 //! deletion hangs, it blocks only its own deleter, and the sidecar requests another deleter.
 //!
 //! Until the deleter gets to a file, none of Samba's records marks that file for deletion. So when a client
-//! opens such a file, the shim asks the sidecar whether the client may do so. If a client was allowed to open
-//! the file for writing before the deletion became due, the shim never refuses that client afterwards,
-//! because Samba may already have truncated the file. Instead, the deleter opens the file without
-//! FILE_SHARE_WRITE, and so has to wait until that client has closed the file.
+//! opens such a file, the shim asks the sidecar whether the client may do so. Once Samba has opened the file
+//! for writing, the shim never refuses that client, because Samba may already have truncated the file.
+//! Instead, the deleter opens the file without FILE_SHARE_WRITE, and so has to wait until that client has
+//! closed the file.
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_int};
@@ -234,7 +234,13 @@ fn delete(conn: Conn, path: &RelativePath, deletion: &Deletion) -> Result<Delete
         Ok(name) => open(conn, name, 0)?,
         Err(result) => return Ok(result),
     };
+    // The times of a file that was being changed prove nothing, so only the cluster knows of a later write.
+    let is_cancelled = || {
+        known.is_changing
+            && connection::ask(&Request::Deleting { file: deletion.file }) != Some(Reply::Proceed)
+    };
     let marked = find().and_then(|found| match found {
+        Ok(_) if is_cancelled() => Ok(Deleted::Changed),
         Ok(name) => open(conn, name, create::DELETE_ON_CLOSE).and_then(close).map(|()| Deleted::Done),
         Err(result) => Ok(result),
     });

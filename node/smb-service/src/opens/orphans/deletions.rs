@@ -260,6 +260,19 @@ impl Deletions {
         }
     }
 
+    /// Handles [`shim_protocol::Request::Deleting`].
+    pub(crate) async fn confirm(&self, file: FileKey) -> Reply {
+        // The writer may have been a client of another node.
+        self.opens.replica.caught_up().await;
+        let holds = |pending: &DeletePending| {
+            pending.state == DeleteState::Due(Some(self.opens.proposer.owner())) && !pending.is_outdated()
+        };
+        match self.opens.replica.read(|state| state.delete_pending(file).is_some_and(holds)) {
+            true => Reply::Proceed,
+            false => Reply::Skip,
+        }
+    }
+
     /// Drops a pending deletion that has failed authentication. Unlike the other failures, this is logged
     /// without the advice to delete the file by hand, because the deletion may be forged.
     async fn discard(&self, file: FileKey) {
@@ -347,7 +360,7 @@ impl Deletions {
 /// Builds the instructions for the deleter. If the deletion cannot be attempted, returns its final result as
 /// the error.
 fn describe(file: FileKey, pending: &DeletePending) -> Result<Deletion, Deleted> {
-    if pending.file_state.is_some_and(|known| known.is_stale) {
+    if pending.is_outdated() {
         return Err(Deleted::Changed);
     }
     let image = OpenImage::decode(&pending.image).map_err(|_| Deleted::Failed)?;
