@@ -494,6 +494,8 @@ pub enum Reply {
     },
     /// Do not call libtdb, but return success. `smbd` will then detect by itself that it must not change the
     /// record, and will send its client the usual response.
+    ///
+    /// In reply to [`Request::Deleting`], it means that the file must stay.
     Skip,
     /// The reply to a [`Request::TreeConnect`] for a share that Holdfast does not protect. The client enters
     /// the share without passing the gate.

@@ -336,8 +336,10 @@ pub(super) unsafe extern "C" fn openat(
     if how.flags & libc::O_ACCMODE != libc::O_RDONLY
         && IS_OPENING.get()
         && let Err(status) = deletion::check_open(fsp.conn(), fsp.base().unwrap_or(fsp).name(), true)
+        && fsp.base().is_none()
     {
-        // It is too late to cancel. A deleter cannot see this open yet, and may unlink the file under it.
+        // It is too late to cancel. A deleter cannot see this open yet, and may unlink the file under it. The
+        // base file of a stream is open already, and this CREATE may have made it.
         REFUSAL.set(Some(status));
         set_errno(libc::EBUSY);
         return -1;

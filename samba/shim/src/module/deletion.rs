@@ -100,7 +100,7 @@ pub(super) fn end_conflicting_opens(wanted: &Wanted) -> Result<bool, Status> {
 
 /// Asks the sidecar whether a client may open the file `name`, if a deletion of that file may be due. If
 /// `may_write` is true, the sidecar cancels the deletion. So pass true only after Samba has checked the
-/// user's access.
+/// access that the client has asked for.
 pub(super) fn check_open(conn: Conn, name: Name, may_write: bool) -> Result<(), Status> {
     let stat = name.stat();
     let existing = (stat.nlink != 0).then(|| conn.file_id(&stat).key());

@@ -99,8 +99,10 @@ impl State {
     /// does a deletion that has become pending since.
     #[must_use]
     pub fn reflects(&self, owner: Owner, report: &FileChanging) -> bool {
-        let outdates_deletion = report.changes_data && report.opens.is_empty();
-        if outdates_deletion && self.delete_pending(report.file).is_some_and(|it| !it.is_outdated()) {
+        let deletion =
+            self.delete_pending(report.file).filter(|it| self.has_current_copy(owner.node, &it.share));
+        let is_unmarked = deletion.and_then(|it| it.file_state).is_some_and(|known| !known.is_stale);
+        if is_unmarked && report.changes_data && report.opens.is_empty() {
             return false;
         }
         self.relations(owner, report.file, &report.opens).into_iter().all(|(id, relation)| {
