@@ -159,8 +159,10 @@ impl<'a> Cluster<'a> {
         if sources.is_empty() {
             sources.clone_from(&available);
         }
+        let are_steered =
+            self.evidence.moves_addresses() && !fronts.iter().any(|it| self.is_used_directly(it));
         let fails_after = |source: &Entry<'_>| {
-            source.1.refutes(OF_SOURCE) || self.may_fail_at(&without(&candidates, source))
+            source.1.refutes(OF_SOURCE) || may_fail_at(&without(&candidates, source), are_steered)
         };
         let all = || entries.iter().chain(elsewhere);
         if all().any(|(_, cells)| cells.refutes(OF_ANY_NODE)) || sources.iter().any(fails_after) {
@@ -194,14 +196,21 @@ impl<'a> Cluster<'a> {
             && !cells.refutes(&[Obligation::Commit])
     }
 
-    /// Whether clients may arrive at one of `targets` on which the takeover fails.
-    fn may_fail_at(&self, targets: &[Entry<'_>]) -> bool {
-        // A node that cannot take over leaves a public address to one that can.
-        let are_steered =
-            self.evidence.moves_addresses() && targets.iter().any(|(node, _)| node.up && node.can_take_over);
-        // A node that cannot commit gets no clients, like a dead one.
-        !are_steered && targets.iter().any(|(_, cells)| cells.refutes(&ALL[1..]))
+    /// Whether a node has clients although it has no public address. They connect to the nodes' own
+    /// addresses, so Holdfast cannot keep them away from a faulty node.
+    fn is_used_directly(&self, (node, _): &Entry<'_>) -> bool {
+        let has_address = self.evidence.addresses.iter().any(|address| address.holder == Some(node.node_id));
+        node.up && node.opens > 0 && !has_address
     }
+}
+
+/// Whether clients may arrive at one of `targets` on which the takeover fails. `are_steered` says whether all
+/// clients use public addresses.
+fn may_fail_at(targets: &[Entry<'_>], are_steered: bool) -> bool {
+    // A node that cannot take over leaves a public address to one that can.
+    let avoid_faults = are_steered && targets.iter().any(|(node, _)| node.up && node.can_take_over);
+    // A node that cannot commit gets no clients, like a dead one.
+    !avoid_faults && targets.iter().any(|(_, cells)| cells.refutes(&ALL[1..]))
 }
 
 fn without<'a>(entries: &[Entry<'a>], (left_out, _): &Entry<'_>) -> Vec<Entry<'a>> {
