@@ -72,7 +72,10 @@ impl Checks {
     fn add_losses(&mut self, source: &NodeStatus, losses: Losses) {
         let id = source.node_id;
         match losses.non_durable {
-            _ if !source.is_reachable => self.warnings.push(format!("node {id} is unreachable")),
+            // A slow node misses heartbeats now and then, without being declared down.
+            _ if !source.is_reachable && !source.up => {
+                self.warnings.push(format!("node {id} is unreachable"));
+            }
             Some(number @ 1..) => {
                 self.warnings.push(format!("{number} of its handles are not durable: {ARE_LOST}"));
             }
@@ -114,7 +117,7 @@ impl Checks {
         };
         let sound = Vec::from_iter(others.iter().copied().filter(is_sound));
         // A node that cannot take over leaves a public address to one that can.
-        let are_steered = verdict.moves_addresses && sound.iter().any(|node| node.up && node.can_take_over);
+        let are_steered = verdict.steers_clients && sound.iter().any(|node| node.up && node.can_take_over);
         let unverified = verdict.findings.iter().filter(|found| Topic::Unverified.is_of(found));
         let mut obstacles = Vec::from_iter(verdict.all_findings.iter().chain(unverified).cloned());
         let risks_quorum = |found: &Finding| Effect::of(found).refutes(&[Obligation::Quorum]);

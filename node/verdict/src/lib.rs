@@ -105,6 +105,14 @@ impl Evidence<'_> {
         !self.addresses.is_empty()
     }
 
+    /// Whether the public addresses keep all clients away from a faulty node. They do not if a node has opens
+    /// without having an address, because its clients then connect to the nodes' own addresses.
+    fn steers_clients(&self) -> bool {
+        let has_address = |node: &NodeStatus| self.addresses.iter().any(|it| it.holder == Some(node.node_id));
+        let is_used_directly = |node| !has_address(node) && node.up && !node.is_remote && node.opens > 0;
+        self.moves_addresses() && !self.nodes.iter().any(is_used_directly)
+    }
+
     /// Whether a node needs a running `smbd` to take over. It does not if a cluster manager such as Pacemaker
     /// may start `smbd` during the failover. We assume that there is none if Holdfast moves the public
     /// addresses itself, if all nodes are active, or if no `smbd` runs anywhere.
@@ -145,7 +153,7 @@ pub struct Verdict {
     has_exceptions: bool,
     /// Whether a share that is not failing over is not served, or would not fail over.
     has_failing_share: bool,
-    moves_addresses: bool,
+    steers_clients: bool,
     needs_smbd: bool,
 }
 
@@ -193,7 +201,7 @@ impl Verdict {
             all_findings,
             has_exceptions,
             has_failing_share,
-            moves_addresses: evidence.moves_addresses(),
+            steers_clients: evidence.steers_clients(),
             needs_smbd: evidence.needs_smbd(),
             nodes: evidence.nodes,
         };

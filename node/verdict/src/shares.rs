@@ -31,13 +31,19 @@ pub(crate) struct Cluster<'a> {
     /// How many votes the quorum can do without.
     spare_votes: usize,
     needs_smbd: bool,
+    steers_clients: bool,
 }
 
 impl<'a> Cluster<'a> {
     pub(crate) fn of(evidence: &'a Evidence<'a>) -> Self {
         let votes = evidence.nodes.iter().filter(|node| node.votes && evidence.has_quorum).count();
         let spare_votes = votes.saturating_sub(majority(&evidence.nodes));
-        Self { evidence, spare_votes, needs_smbd: evidence.needs_smbd() }
+        Self {
+            evidence,
+            spare_votes,
+            needs_smbd: evidence.needs_smbd(),
+            steers_clients: evidence.steers_clients(),
+        }
     }
 
     pub(crate) fn answer(&self, row: &Row<'_>) -> Answer {
@@ -159,10 +165,8 @@ impl<'a> Cluster<'a> {
         if sources.is_empty() {
             sources.clone_from(&available);
         }
-        let are_steered =
-            self.evidence.moves_addresses() && !fronts.iter().any(|it| self.is_used_directly(it));
         let fails_after = |source: &Entry<'_>| {
-            source.1.refutes(OF_SOURCE) || may_fail_at(&without(&candidates, source), are_steered)
+            source.1.refutes(OF_SOURCE) || may_fail_at(&without(&candidates, source), self.steers_clients)
         };
         let all = || entries.iter().chain(elsewhere);
         if all().any(|(_, cells)| cells.refutes(OF_ANY_NODE)) || sources.iter().any(fails_after) {
@@ -194,13 +198,6 @@ impl<'a> Cluster<'a> {
             && !node.is_unhealthy
             && (node.up || !self.needs_smbd)
             && !cells.refutes(&[Obligation::Commit])
-    }
-
-    /// Whether a node has clients although it has no public address. They connect to the nodes' own
-    /// addresses, so Holdfast cannot keep them away from a faulty node.
-    fn is_used_directly(&self, (node, _): &Entry<'_>) -> bool {
-        let has_address = self.evidence.addresses.iter().any(|address| address.holder == Some(node.node_id));
-        node.up && node.opens > 0 && !has_address
     }
 }
 
