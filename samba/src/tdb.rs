@@ -158,9 +158,11 @@ impl fmt::Debug for Tdb {
 impl Tdb {
     /// Loads libtdb, once per process.
     ///
-    /// Call this function before the process installs its own handler for SIGCHLD. During the call, libtdb
-    /// tests the machine's mutexes in a child process. That test leaves a SIGCHLD handler of libtdb
-    /// installed, which calls the handler that was installed before it.
+    /// Call this function before the process starts other programs, or installs its own handler for SIGCHLD.
+    /// During the call, libtdb tests the machine's mutexes in a child process, and waits for the end of a
+    /// pipe. A program that another thread starts meanwhile inherits the pipe, so the call waits until that
+    /// program exits. The test also leaves a SIGCHLD handler of libtdb installed, which calls the handler
+    /// that was installed before it.
     ///
     /// # Errors
     ///

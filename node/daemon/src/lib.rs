@@ -105,6 +105,10 @@ pub fn run(config: Config, newest_version: ClusterVersion) -> anyhow::Result<()>
     allow_all_descriptors();
     avoid_huge_pages();
     raise_priority();
+    if config.samba.is_some() {
+        // This must precede the threads that start programs. The SMB service reports a failure.
+        let _ = samba::tdb::Tdb::load();
+    }
     // One thread runs all tasks. Updating an SMB open takes a chain of short steps, and each handoff between
     // threads would cost a system call. Slow work (disk I/O, libtdb and snapshots) runs on separate threads.
     //

@@ -315,7 +315,9 @@ async fn a_restarted_sidecar_serves_its_smbd_while_all_programs_of_samba_hang() 
             };
             // This limit is shorter than the sidecar's timeouts for Samba's programs, so waiting for one of
             // them fails the test.
-            let open = timeout(Duration::from_secs(8), work).await.expect("no client waits for a program");
+            let Ok(open) = timeout(Duration::from_secs(8), work).await else {
+                panic!("a client waits for a program:\n{}", cluster.sidecar_log(0));
+            };
             opens.push(open);
             assert!(!cluster.status(0).await.unwrap().is_protected, "saved options prove nothing");
         }
