@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `negotiate` | the capability with which Linux reclaims its handles at once |
 //! | `interfaces` | the addresses that a multichannel client is offered |
+//! | `previous_session` | a session setup that waits for a process that has been killed |
 //! | `tree_connect` | the gate at which a tree connect waits, and the options of a share |
 //! | `without_module` | the gate in an unknown Samba, which gets no module |
 //! | `create_file`, `wanted` | an open from its CREATE to its close, and how it becomes durable |
@@ -67,6 +68,7 @@ mod output;
 mod own_opens;
 mod pending;
 mod persistent_locks;
+pub(crate) mod previous_session;
 mod reclaim;
 mod rehearsal;
 mod replay;

@@ -122,6 +122,27 @@ async fn enter_a_share_that_is_in_use_elsewhere(cluster: &mut Cluster) {
     cluster.wait_for_warning(0, &warning).await.unwrap();
 }
 
+/// Plain Samba never answers such a logon. It matters here because a drain kills processes.
+#[test(EverySamba, Ci)]
+async fn a_logon_that_waits_for_a_killed_process_is_reset_and_then_succeeds() {
+    let cluster = Cluster::start(pair()).await.unwrap();
+    let (client, previous, share) = new_client(&cluster, 0).await;
+    let open = open_durable(&share, "file").await;
+    let process = Pid::from_raw(cluster.smbd(0).child_of(previous.client_address()).unwrap());
+    kill(process, Signal::SIGSTOP).unwrap();
+
+    // With the same ClientGuid, the NEGOTIATE would already wait for the process.
+    let returning = Client::new(cluster.credentials());
+    let mut logon = std::pin::pin!(returning.reconnect(cluster.smb_address(0), previous.id()));
+    assert!(timeout(Duration::from_secs(2), &mut logon).await.is_err(), "it waits while the process exists");
+    kill(process, Signal::SIGKILL).unwrap();
+    let ended = timeout(AT_ONCE, logon).await.expect("the logon ends");
+    assert!(matches!(ended, Err(SmbError::Disconnected { .. })), "{ended:?}");
+
+    let session = client.reconnect(cluster.smb_address(0), previous.id()).await.unwrap();
+    reclaim(&session.tree_connect(&cluster.share(0)).await.unwrap(), &open).await.unwrap();
+}
+
 /// The test pauses the sidecar until `smbd` has self-fenced, and then restarts `smbd` as a service manager
 /// would.
 #[test(Samba, Long)]

@@ -8,6 +8,8 @@
 //! shim makes the sender wait until the receiver's node has got the message, or until that node has left the
 //! cluster.
 //!
+//! The request to end a previous session is passed on to [`module::previous_session`].
+//!
 //! Samba sends all messages through `messaging_send`, which is in a separate library and can be interposed.
 //! Its signature has not changed since 4.2.
 
@@ -17,11 +19,15 @@ use shim_protocol::{Database, Reply, Request};
 
 use super::{concern, copy_of};
 use crate::abi::smbd::{self, FileId, ServerId};
-use crate::abi::{databases, keeping_errno, libtdb};
-use crate::{connection, module, self_fence};
+use crate::abi::{databases, keeping_errno, libtdb, version};
+use crate::self_fence::{self, instance};
+use crate::{connection, module};
 
 /// `MSG_SMB_BREAK_REQUEST` (Samba's `messaging.idl`).
 const BREAK_REQUEST: u32 = 0x0306;
+
+/// `MSG_SMBXSRV_SESSION_CLOSE` (the same file).
+const SESSION_CLOSE: u32 = 0x0600;
 
 /// Sends a message to another Samba process. An oplock or lease break for a tracked file is reported to the
 /// sidecar first.
@@ -36,7 +42,7 @@ unsafe extern "C" fn messaging_send(
     msg_type: u32,
     data: *const libtdb::Data,
 ) -> u32 {
-    let is_break = msg_type == BREAK_REQUEST && !crate::abi::version::is_unknown();
+    let is_break = msg_type == BREAK_REQUEST && !version::is_unknown();
     // SAFETY: `data` is null, or points to a readable message. Samba passes the message as a talloc blob,
     // which has the same layout as `libtdb::Data`.
     let message = unsafe { data.as_ref().map(|data| data.as_slice()) };
@@ -46,6 +52,9 @@ unsafe extern "C" fn messaging_send(
     let data = other_data.as_ref().map_or(data, std::ptr::from_ref);
     // SAFETY: the caller's arguments are passed through.
     let status = unsafe { smbd::messaging_send(msg_ctx, server, msg_type, data) };
+    if msg_type == SESSION_CLOSE && instance::current().is_some() && !version::is_unknown() {
+        keeping_errno(|| module::previous_session::awaits(server));
+    }
     let is_clustered = databases::context_of(Database::Locking).is_some_and(|(_, file)| file.is_clustered);
     if is_break && is_clustered && !self_fence::is_passive() {
         // Wait until the break message has reached the receiver's node. We do that by asking whether the

@@ -133,8 +133,8 @@ impl Topology for SambaCluster {
     }
 
     /// Moves clients in batches, because the other nodes are busy with their own clients. The long
-    /// `exit_timeout` ensures that only hung processes are killed. Killing a process delays its client: the
-    /// client's new `smbd` process waits for the old session to end, and is not notified of the kill.
+    /// `exit_timeout` ensures that only hung processes are killed. After a kill, a client whose new session
+    /// already waits for the old one has to connect once more.
     fn drain_rules(&self) -> DrainRules {
         DrainRules { batch_max: 50, exit_timeout: Duration::from_secs(20), kills_disconnecting: false }
     }
