@@ -27,9 +27,14 @@ pub(crate) fn awaits(process: ServerId) {
     }
 }
 
+/// Notes that the previous session has ended, so that the session setup goes on.
+pub(super) fn has_ended() {
+    AWAITED.set(None);
+}
+
 /// The process for which the client still waits. A client that uses a share has something to lose by a reset.
 fn awaited() -> Option<ServerId> {
-    AWAITED.get().filter(|_| !tree_connect::is_reconnecting() && !tree_connect::any())
+    AWAITED.get().filter(|_| !tree_connect::any())
 }
 
 fn check_process() {

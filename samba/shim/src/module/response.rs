@@ -16,7 +16,9 @@ use shim_protocol::{HandleState, Request};
 use super::demand::{self, Outcome};
 use super::driver::{self, Effects, hold_output};
 use super::pending::{Hold, Response};
-use super::{create_file, files, locks, lookups, reclaim, sticky_time, tree_connect, without_module};
+use super::{
+    create_file, files, locks, lookups, previous_session, reclaim, sticky_time, tree_connect, without_module,
+};
 use crate::abi::smbd::{self, Fsp, Stat};
 use crate::abi::status::{SUCCESS, Status};
 use crate::abi::vfs::{self, Handle};
@@ -84,8 +86,11 @@ pub(super) unsafe extern "C" fn fstat(handle: Handle, fsp: Fsp, stat: *mut Stat)
 unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const c_char) {
     let is_protecting = create_file::is_in_progress() || reclaim::is_pending() || tree_connect::any();
     let kind = if is_protecting { request.kind() } else { c"" };
-    if instance::current().is_some() && !tree_connect::any() && request.kind() == PREVIOUS_SESSION {
-        tree_connect::client_reconnects();
+    if instance::current().is_some() && request.kind() == PREVIOUS_SESSION {
+        previous_session::has_ended();
+        if !tree_connect::any() {
+            tree_connect::client_reconnects();
+        }
     }
     if instance::current().is_some() && version::is_unknown() {
         end_without_module(request.kind(), true);

@@ -190,11 +190,6 @@ pub(super) fn client_reconnects() {
     IS_RECONNECTING.set(true);
 }
 
-/// Whether a session setup of this client has replaced a previous session.
-pub(super) fn is_reconnecting() -> bool {
-    IS_RECONNECTING.get()
-}
-
 /// Remembers why the sidecar refused the current tree connect, so that [`failed`] can decide how to tell the
 /// client.
 pub(super) fn note_refusal(reply: Option<&Reply>) {
