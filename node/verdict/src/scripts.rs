@@ -38,6 +38,7 @@ const STATES: &[(&str, Change)] = &[
     ("unreported", |node| node.report = None),
     ("drained", |node| node.drain = Some(1)),
     ("stopped", |node| (node.drain, node.is_stopped) = (Some(1), true)),
+    ("cordoned", |node| node.is_unhealthy = true),
     ("unhealthy", |node| (node.drain, node.is_unhealthy) = (Some(1), true)),
     ("remote", |node| node.is_remote = true),
     ("drilled", |node| node.took_over_unix_ms = Some(0)),

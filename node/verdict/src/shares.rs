@@ -102,9 +102,7 @@ impl<'a> Cluster<'a> {
 
     /// Whether a node is a file server to which clients may go.
     pub(crate) fn is_in_service(&self, node: &NodeStatus) -> bool {
-        has_reported(node)
-            && (node.up || has_samba(node))
-            && !is_out_of_service(node, self.evidence.moves_addresses())
+        has_reported(node) && (node.up || has_samba(node)) && !is_out_of_service(node, self.steers_clients)
     }
 
     /// The public addresses through which clients reach a share.
@@ -184,10 +182,18 @@ impl<'a> Cluster<'a> {
             () if node.votes || (node.up && !has_reported(node)) => cells.worst(&[Obligation::Commit]),
             () => Standing::Unspecified,
         };
+        // Only the public addresses keep clients away from such a node. Nothing proves that all use them.
+        let must_be_avoided = |entry @ (node, cells): &Entry<'_>| {
+            node.up
+                && node.drain.is_none()
+                && cells.refutes(&ALL[1..])
+                && !without(&sources, entry).is_empty()
+        };
         match all().map(doubt).max().unwrap_or_default() {
             _ if spares == 0 => (Outlook::NoSpare, 0),
             Standing::Unproved | Standing::Refuted => (Outlook::Unverified, 0),
             Standing::Standby | Standing::Untried => (Outlook::Unverified, spares),
+            _ if entries.iter().any(must_be_avoided) => (Outlook::Unverified, spares),
             Standing::Proved | Standing::Unspecified => (Outlook::Protected, spares),
         }
     }
