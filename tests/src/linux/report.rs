@@ -46,8 +46,9 @@ const ORDINARY: [NtStatus; 9] = [
 ];
 
 /// If a program's error message contains one of these texts, the kernel may have returned EAGAIN. I/O errors
-/// are included because the loop device and SQLite turn EAGAIN into an I/O error.
-const TRY_AGAIN: [&str; 4] = ["EAGAIN", "temporarily unavailable", "EIO", "SQLITE_IOERR"];
+/// are included because the loop device, SQLite and LibreOffice turn EAGAIN into an I/O error. 0x20d is
+/// LibreOffice's `ERRCODE_IO_GENERAL`.
+const TRY_AGAIN: [&str; 5] = ["EAGAIN", "temporarily unavailable", "EIO", "SQLITE_IOERR", ": 0x20d "];
 
 impl Cause {
     /// Checks whether `request` explains why a step of a program failed, and returns the cause if it does.
@@ -298,5 +299,14 @@ mod tests {
         assert!(!is_of_kernel(&[&in_flight, &write(Some(NtStatus::SUCCESS))]));
         assert!(!is_of_kernel(&[&in_flight, &refused]));
         assert!(!is_of_kernel(&[&write(Some(NtStatus::FILE_CLOSED)), &in_flight]));
+    }
+
+    #[test]
+    fn a_lost_write_explains_the_general_error_of_libre_office_but_not_a_lock_violation() {
+        let error =
+            |code| format!("ErrorCodeIOException: SfxBaseModel::storeSelf: {code} at sfxbasemodel.cxx");
+        assert!(is_blamed_on_kernel(&error("0x20d"), &[&write(None)]));
+        assert!(!is_blamed_on_kernel(&error("0x20d"), &[&write(Some(NtStatus::SUCCESS))]));
+        assert!(!is_blamed_on_kernel(&error("0x708"), &[&write(None)]));
     }
 }
