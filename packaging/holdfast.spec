@@ -83,7 +83,7 @@ fi
 %config(noreplace) /etc/dnf/protected.d/holdfast.conf
 
 %changelog
-* Mon Jan 04 2027 The Holdfast developers <holdfast@users.noreply.github.com> - 0.4.0-1
+* Tue Jan 05 2027 The Holdfast developers <holdfast@users.noreply.github.com> - 0.4.0-1
 - Read CHANGELOG.md before the upgrade.
 
 * Fri Jan 01 2027 The Holdfast developers <holdfast@users.noreply.github.com> - 0.3.0-1
