@@ -42,7 +42,8 @@ enum Cause {
 /// handles `kill-node` requests, until SIGTERM or SIGHUP arrives or the future is dropped.
 ///
 /// # Errors
-/// If the scripts cannot be written, or a node cannot be killed or restarted.
+/// If the scripts cannot be written, a node cannot be killed or restarted, or the cluster does not become
+/// protected after the first restart.
 pub async fn keep_running(mut demo: FailoverDemo) -> Result<()> {
     let handle = |kind| signal(kind).context("cannot handle signals");
     let mut kill_requests = handle(SignalKind::user_defined1())?;
@@ -51,6 +52,8 @@ pub async fn keep_running(mut demo: FailoverDemo) -> Result<()> {
     let scripts = tempfile::Builder::new().prefix("holdfast-demo-").tempdir().context(NO_SCRIPTS)?;
     write_scripts(&demo, scripts.path()).context(NO_SCRIPTS)?;
     demo.restart_nodes().await?;
+    // A node that has just returned cannot take over until its checks have passed, and the status says so.
+    demo.cluster.wait_for_protection(voter(&demo)).await?;
     print_commands(&demo, scripts.path());
 
     // The time at which the dead node will be restarted, or `None` if no node is dead. Until the restart,
@@ -160,9 +163,12 @@ async fn next_break(demo: &mut FailoverDemo) -> Option<Break> {
     }
 }
 
+fn voter(demo: &FailoverDemo) -> usize {
+    demo.cluster.file_servers().end
+}
+
 fn write_scripts(demo: &FailoverDemo, dir: &Path) -> io::Result<()> {
-    let voter = demo.cluster.file_servers().end;
-    let config = quoted(demo.cluster.config_file(voter));
+    let config = quoted(demo.cluster.config_file(voter(demo)));
     let program = quoted(&env::current_exe()?);
     // Set `HOLDFAST_SHIM` to the path of the built shim. Otherwise `holdfast doctor` would look for the shim
     // at the path where the package installs it.
