@@ -362,7 +362,7 @@ fn about_way_back(config: &StorageConfig, found: &Recognised, own: &Mounts) -> O
         format!("the bind mount {point} would stay dead after a fence: share its source instead")
     } else if !config.mounts.iter().any(|known| Path::new(known) == Path::new(point)) {
         format!(
-            "share {} would be unusable after a fence: add {point:?} to [storage] mounts",
+            "share {} would be unusable after a fence: add {point:?} to [storage] mounts in holdfast.toml, and restart holdfast",
             found.share.name
         )
     } else {
