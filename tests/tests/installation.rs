@@ -144,6 +144,12 @@ fn a_pair_keeps_its_accounts_when_holdfast_is_switched_off() {
             machines[1].run(&format!("holdfast init --storage {kind} --write-smb-conf --no-start"));
         }
         assert_eq!(machines[1].run("grep ^kind /etc/holdfast/holdfast.toml"), "kind = \"self-fencing\"\n");
+
+        // Enabling the unit also creates its alias `smb`.
+        machines[0].run("dpkg --purge holdfast && dpkg --install *.deb && systemctl reenable smbd");
+        let said = machines[0]
+            .run("holdfast init --address 192.0.2.1 --storage self-fencing --write-smb-conf --restart-samba");
+        assert!(!said.contains("does not start at boot"), "{said}");
     });
 }
 

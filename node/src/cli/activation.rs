@@ -182,7 +182,7 @@ impl<'a> Activation<'a> {
                 vec![start, Step::WriteSmbConf]
             };
         }
-        let smbd = if systemctl_succeeds(&["cat", "smbd.service"]) { "smbd" } else { "smb" };
+        let smbd = smbd_unit();
         let has_clusterd = self.config.clusterd().is_ok();
         let nmbd = if smbd == "smbd" { "nmbd" } else { "nmb" };
         // Include units that are enabled but not running, because an earlier attempt may have stopped them.
@@ -268,8 +268,8 @@ impl<'a> Activation<'a> {
             let steps = String::from_iter(steps.map(|step| format!("    {step}\n")));
             print(&format!("\nStill to do on this machine:\n\n{steps}"))?;
         }
-        let is_left_off = |unit: &&str| self.may_restart && is_active(unit) && !is_enabled(unit);
-        if let Some(unit) = ["smbd", "smb"].into_iter().find(is_left_off) {
+        let unit = smbd_unit();
+        if self.may_restart && is_active(unit) && !is_enabled(unit) {
             print(&format!(
                 "\nSamba does not start at boot. Unless Pacemaker starts it, run: systemctl enable {unit}"
             ))?;
@@ -421,6 +421,11 @@ fn is_active(unit: &str) -> bool {
         .args(["is-active", unit])
         .output()
         .is_ok_and(|ended| ended.stdout.starts_with(b"activ"))
+}
+
+/// The name of the unit of `smbd`. On Debian, `smb` is only an alias, which never counts as enabled.
+fn smbd_unit() -> &'static str {
+    if systemctl_succeeds(&["cat", "smbd.service"]) { "smbd" } else { "smb" }
 }
 
 fn is_enabled(unit: &str) -> bool {
