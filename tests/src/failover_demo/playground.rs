@@ -11,6 +11,7 @@
 use std::{env, fs, io, mem, os::unix::fs::PermissionsExt, path::Path, process, time::Duration};
 
 use anyhow::{Context, Result};
+use proto::pb::ops::v1::StatusResponse;
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::{Instant, sleep_until},
@@ -42,8 +43,7 @@ enum Cause {
 /// handles `kill-node` requests, until SIGTERM or SIGHUP arrives or the future is dropped.
 ///
 /// # Errors
-/// If the scripts cannot be written, a node cannot be killed or restarted, or the cluster does not become
-/// protected after the first restart.
+/// If the scripts cannot be written, or a node cannot be killed or restarted.
 pub async fn keep_running(mut demo: FailoverDemo) -> Result<()> {
     let handle = |kind| signal(kind).context("cannot handle signals");
     let mut kill_requests = handle(SignalKind::user_defined1())?;
@@ -51,9 +51,7 @@ pub async fn keep_running(mut demo: FailoverDemo) -> Result<()> {
     let mut hangup = handle(SignalKind::hangup())?;
     let scripts = tempfile::Builder::new().prefix("holdfast-demo-").tempdir().context(NO_SCRIPTS)?;
     write_scripts(&demo, scripts.path()).context(NO_SCRIPTS)?;
-    demo.restart_nodes().await?;
-    // A node that has just returned cannot take over until its checks have passed, and the status says so.
-    demo.cluster.wait_for_protection(voter(&demo)).await?;
+    rejoin(&mut demo).await?;
     print_commands(&demo, scripts.path());
 
     // The time at which the dead node will be restarted, or `None` if no node is dead. Until the restart,
@@ -64,7 +62,7 @@ pub async fn keep_running(mut demo: FailoverDemo) -> Result<()> {
             _ = terminate.recv() => return Ok(()),
             _ = hangup.recv() => return Ok(()),
             () = sleep_until(restart_at.unwrap_or_else(Instant::now)), if restart_at.is_some() => {
-                demo.restart_nodes().await?;
+                rejoin(&mut demo).await?;
                 println!("\nNode {} has rejoined the cluster.", node_id(demo.standby));
                 restart_at = None;
                 continue;
@@ -83,6 +81,18 @@ pub async fn keep_running(mut demo: FailoverDemo) -> Result<()> {
         let has_killed = move_client(&mut demo, cause).await?;
         restart_at = has_killed.then(|| Instant::now() + RESTART_DELAY);
     }
+}
+
+/// Restarts the dead nodes. One that has just returned cannot take over until its checks have passed, so this
+/// also waits for the status, unless the user has drained a node.
+async fn rejoin(demo: &mut FailoverDemo) -> Result<()> {
+    demo.restart_nodes().await?;
+    let is_settled =
+        |status: &StatusResponse| status.is_protected || status.nodes.iter().any(|node| node.drain.is_some());
+    if demo.cluster.wait_until("every handle protected", voter(demo), is_settled).await.is_err() {
+        println!("\nThe cluster is not protected yet. `holdfast status` says why.");
+    }
+    Ok(())
 }
 
 /// Moves the client to a node that is not drained. Returns true if this function killed the client's old
