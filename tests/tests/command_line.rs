@@ -281,7 +281,6 @@ async fn every_command_answers_its_question() {
             "holdfast join voter.",
         ],
     );
-    assert_says(&text(&operator.run("init", &init).stderr), &["a node already, so nothing was written"]);
     let token = &operator.json("token create", &["file-server", "--config", &of_server])[0];
     let joined = operator.run("join", &[token["token"].as_str().unwrap(), "--config", &of_server]);
     assert_says(&printed(&joined, 0), &["is node 1 already"]);

@@ -138,12 +138,19 @@ fn a_pair_keeps_its_accounts_when_holdfast_is_switched_off() {
         let said = machines[1].run("dpkg --purge holdfast 2>&1");
         assert!(said.contains("posix locking = no") && said.contains("/var/backups/holdfast."), "{said}");
 
-        // Nothing that is left hinders a new cluster, and its storage can be corrected.
+        // Nothing that is left hinders a new cluster, and its options can be corrected.
         machines[1].run("dpkg --install *.deb");
+        machines[1].run("holdfast init --topology separate --storage drbd --no-start");
+        machines[1].run("rm /etc/holdfast/holdfast.toml");
         for kind in ["drbd", "self-fencing"] {
             machines[1].run(&format!("holdfast init --storage {kind} --write-smb-conf --no-start"));
         }
         assert_eq!(machines[1].run("grep ^kind /etc/holdfast/holdfast.toml"), "kind = \"self-fencing\"\n");
+
+        machines[1].run("systemctl disable smbd");
+        let said = machines[1].run("holdfast init --write-smb-conf --restart-samba");
+        assert!(said.contains("systemctl enable smbd"), "{said}");
+        machines[1].run("systemctl is-active holdfast-clusterd && testparm -s | grep ctdb:locking.tdb");
 
         // Enabling the unit also creates its alias `smb`.
         machines[0].run("dpkg --purge holdfast && dpkg --install *.deb && systemctl reenable smbd");

@@ -17,7 +17,7 @@ use node::{
         },
     },
     config::Config,
-    node_file::Initial,
+    node_file::{Initial, NodeFile},
     setup::{
         founding::{Founding, Template},
         joining,
@@ -325,7 +325,7 @@ fn the_status_says_why_the_sidecar_does_not_run() {
 
 #[test]
 fn an_interrupted_init_is_repeated() {
-    let first = Host::new("first");
+    let mut first = Host::new("first");
     let init = format!("init --name first --address {}", first.address);
     // Interrupt `init` by sending its output to `/dev/full`. It fails when it first prints, which is after it
     // has written its files.
@@ -339,7 +339,24 @@ fn an_interrupted_init_is_repeated() {
 
     assert!(first.run(&init).unwrap().contains("holdfast join voter."));
     assert_eq!(first.key().unwrap(), key);
+    first.start();
     assert!(first.run(&init).unwrap_err().contains("a node already"));
+}
+
+#[test]
+fn init_takes_other_options_until_the_node_has_run() {
+    let mut first = Host::new("first");
+    first.run(&format!("init --name wrong --address {} --profile vm", first.address)).unwrap();
+    let (key, token) = (first.key(), first.token("voter"));
+    first.run("init --name first").unwrap();
+    assert_eq!(first.key(), key);
+    let timeout =
+        NodeFile::load(&first.path("holdfast.toml")).unwrap().unwrap().initial.unwrap().node_down_after_ms;
+    assert_eq!(timeout, Some(Profile::Vm.timing().node_down_after_ms));
+
+    first.start();
+    assert_eq!(first.documents("nodes")[0]["name"], "first");
+    Host::new("second").join(&token).unwrap();
 }
 
 #[test]

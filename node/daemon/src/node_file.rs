@@ -60,6 +60,10 @@ pub struct Initial {
     pub public_addresses: Vec<PublicAddressConfig>,
     /// Reserved node ids. A machine that joins from one of these addresses gets the corresponding id.
     pub expected_nodes: Vec<Peer>,
+    /// Whether the topology is `active-passive`. A repeated `holdfast init` needs this, because `smb.conf`
+    /// may not have its lines yet.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_active_passive: bool,
 }
 
 impl NodeFile {

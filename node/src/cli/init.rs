@@ -6,8 +6,9 @@ use anyhow::{Context, bail, ensure};
 use clap::{Args, ValueEnum};
 use cluster::config::{Peer, Profile};
 use daemon::config::Config;
-use daemon::node_file::{Initial, Role};
+use daemon::node_file::{Initial, NodeFile, Role};
 use daemon::setup::founding::{self, Founding, SAMPLE, Template, Topology};
+use daemon::setup::joining;
 use daemon::setup::tokens::{self, Terms, Tokens};
 use proto::pb::join::v1::Site;
 use steering::public_addresses::interface::Interface;
@@ -61,14 +62,12 @@ pub(super) struct Init {
 }
 
 pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
-    let corrected = init.is_correction()?.then(|| correct_storage(&init)).transpose()?;
-    if let Some(site) = founding::unfinished(&init.machine.config)? {
-        return resume(&init, &site);
-    }
-    if let Some(config) = corrected {
-        return print(&invitation(&config, 1)?).map(drop);
-    }
-    founding::require_no_node(&init.machine.config)?;
+    let is_correction = init.is_correction()?;
+    let mut initial = match founding::never_started(&init.machine.config)? {
+        Some(earlier) if init.machine.config.exists() => init.repeat(earlier)?,
+        None if joining::is_member(&init.machine.config)? => return run_on_node(&init, is_correction),
+        _ => Initial::default(),
+    };
     let mut expected_nodes = Vec::new();
     let name = init.machine.name()?;
     let own = if init.from_ctdb {
@@ -81,14 +80,16 @@ pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
         Peer { id: 1, name, address: init.machine.address(machine::only_address)? }
     };
     let template = if init.machine.config.exists() { Template::default() } else { init.examine()? };
-    let initial = Initial {
-        node_down_after_ms: init.profile.map(|profile| profile.timing().node_down_after_ms),
-        public_addresses: init.public_addresses.clone(),
-        expected_nodes,
-    };
+    let timeout = init.profile.map(|profile| profile.timing().node_down_after_ms);
+    initial.node_down_after_ms = timeout.or(initial.node_down_after_ms);
+    initial.expected_nodes = expected_nodes;
+    initial.is_active_passive = init.topology == Some(Topology::ActivePassive);
+    if !init.public_addresses.is_empty() {
+        initial.public_addresses.clone_from(&init.public_addresses);
+    }
     let founding = Founding::plan(&init.machine.config, &template, own.clone(), initial)?;
     let config = &founding.config;
-    init.require_to_fit(config, init.storage)?;
+    init.require_to_fit(config, init.storage.filter(|_| !is_correction))?;
     machine::listen(&own.address, config.node.listen).context("nothing was written")?;
     if let Some(samba) = &config.samba {
         init.preflight
@@ -113,9 +114,22 @@ pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
 
     founding::begin(&config.path, &site)?;
     founding.write()?;
+    if is_correction {
+        correct_storage(&init)?;
+    }
     let Peer { id, name, address } = own;
     print(&format!("{name} ({address}) is node {id} of the new cluster {:?}.", config.cluster.name))?;
     activate(config, &site, &activation)
+}
+
+/// What `init` can still do once the cluster has been formed.
+fn run_on_node(init: &Init, is_correction: bool) -> anyhow::Result<()> {
+    let corrected = is_correction.then(|| correct_storage(init)).transpose()?;
+    match (founding::unfinished(&init.machine.config)?, corrected) {
+        (Some(site), _) => resume(init, &site),
+        (None, Some(config)) => print(&invitation(&config, 1)?).map(drop),
+        (None, None) => founding::require_no_node(&init.machine.config),
+    }
 }
 
 /// Gives a node that is still alone another kind of storage. The machines that join later inherit it.
@@ -155,14 +169,32 @@ fn activate(config: &Config, site: &Site, activation: &Activation<'_>) -> anyhow
 impl Init {
     /// Whether an earlier `init` has made a cluster of one node, and only `--storage` differs now.
     fn is_correction(&self) -> anyhow::Result<bool> {
-        if self.storage.is_none() || !daemon::setup::joining::is_member(&self.machine.config)? {
+        let path = &self.machine.config;
+        if self.storage.is_none() || !path.exists() || !joining::is_member(path)? {
             return Ok(false);
         }
-        let config = Config::load(&self.machine.config)?;
+        let config = Config::load(path)?;
         if config.cluster.nodes.len() > 1 || self.storage == config.storage.as_ref().map(|it| it.kind) {
             return Ok(false);
         }
         self.require_to_fit(&config, None).map(|()| true)
+    }
+
+    /// Lets each omitted option keep the value of an earlier `init`, and returns the settings of that one.
+    fn repeat(&mut self, earlier: NodeFile) -> anyhow::Result<Initial> {
+        earlier.nodes.iter().for_each(|own| self.machine.default_to(own));
+        let initial = earlier.initial.unwrap_or_default();
+        if Config::load(&self.machine.config)?.clusterd().is_ok() {
+            let topology =
+                if initial.is_active_passive { Topology::ActivePassive } else { Topology::AllActive };
+            ensure!(
+                *self.topology.get_or_insert(topology) == topology,
+                "the topology is {}, so nothing was written. For another one, remove {} and Holdfast's lines in smb.conf",
+                name_of(&topology),
+                self.machine.config.display()
+            );
+        }
+        Ok(initial)
     }
 
     /// Detects the storage and the local shares, prompts for the remaining choices, and prints the result.
@@ -176,6 +208,13 @@ impl Init {
             .context("cannot read smb.conf; run this command on a file server whose Samba works")?;
         let mounts = Mounts::read().context("cannot read the mounts")?;
         let shares = recognise(&conf.shares, &Default::default(), &mounts);
+        let local = LocalShares::find(&conf, mounts);
+        if let Some(point) = local.unmounted.as_ref().filter(|_| !self.preflight.ignore_problems) {
+            bail!(
+                "{} is in /etc/fstab and has a share, but is not mounted, so nothing was written. Mount it, or give --ignore-problems",
+                point.display()
+            );
+        }
         self.storage = self.storage.or(decisive(&shares).map(|share| share.kind));
         if self.storage.is_none() && is_interactive() {
             self.storage = Some(choose("What keeps a dead file server from writing to the storage?", None)?);
@@ -202,7 +241,6 @@ impl Init {
         };
         self.topology = Some(template.topology);
         print(&format!("The topology is {}.", name_of(&template.topology)))?;
-        let local = LocalShares::find(&conf, mounts);
         print(&format!("{found}:\n/usr/share/doc/holdfast/docs/operating/storage.md\n{}", local.message()))?;
         template.storage = self.storage.map(|kind| section(kind, &shares)).unwrap_or_default();
         template.unprotected_shares = local.certain;

@@ -38,6 +38,8 @@ pub(super) struct LocalShares {
     pub(super) certain: Vec<String>,
     /// The shares that look local, but may be on a volume that moves or on storage that is not mounted.
     possible: Vec<String>,
+    /// The mount point of a share's storage that is mounted at every boot, but is missing now.
+    pub(super) unmounted: Option<PathBuf>,
 }
 
 impl LocalShares {
@@ -52,7 +54,8 @@ impl LocalShares {
             let own = share.fixed_directory();
             own.is_some_and(|own| protected.iter().any(|other| own.overlaps(other)))
         };
-        let mut found = Self::default();
+        let unmounted = protected.iter().find_map(|root| disks.missing_mount_of(Path::new(root.as_str())));
+        let mut found = Self { unmounted, ..Self::default() };
         for (share, location) in located {
             match location {
                 Location::Local if !overlaps(share) => found.certain.push(share.name.as_str().to_owned()),
@@ -86,19 +89,17 @@ impl LocalShares {
 /// A line of `/etc/fstab`.
 struct FstabEntry {
     point: PathBuf,
-    /// Whether the file system is mounted at every boot, and needs no network.
-    is_permanent: bool,
+    is_mounted_at_boot: bool,
+    needs_network: bool,
 }
 
 fn parse_fstab(text: &str) -> Vec<FstabEntry> {
     let entry = |line: &str| {
         let mut fields = line.split_whitespace().take_while(|field| !field.starts_with('#'));
         let point = PathBuf::from(fields.nth(1)?.replace("\\040", " "));
-        let mut options = fields.nth(1).unwrap_or_default().split(',');
-        Some(FstabEntry {
-            point,
-            is_permanent: !options.any(|option| matches!(option, "noauto" | "_netdev")),
-        })
+        let options = fields.nth(1).unwrap_or_default();
+        let has = |wanted| options.split(',').any(|option| option == wanted);
+        Some(FstabEntry { point, is_mounted_at_boot: !has("noauto"), needs_network: has("_netdev") })
     };
     text.lines().filter_map(entry).collect()
 }
@@ -184,10 +185,21 @@ impl Disks {
         mounted.chain(unmounted.map(|_| Location::Unknown)).max().unwrap_or(Location::Unknown)
     }
 
+    fn missing_mount_of(&self, directory: &Path) -> Option<PathBuf> {
+        let mut points = self.fstab.iter().filter(|entry| entry.is_mounted_at_boot).map(|entry| &entry.point);
+        // The table also has the points that are mounted on demand. Only a point that it lacks is accessed.
+        let is_listed = |point: &Path| self.mounts.points().any(|listed| listed == point);
+        let is_there =
+            |point: &Path| is_listed(point) || point.canonicalize().is_ok_and(|real| is_listed(&real));
+        points.find(|point| directory.starts_with(point) && !is_there(point)).cloned()
+    }
+
     fn of_mount(&self, mount: &Mount) -> Location {
         let point = mount.point.as_str();
-        let is_permanent =
-            self.fstab.iter().any(|entry| entry.is_permanent && entry.point == Path::new(point));
+        let is_permanent = self
+            .fstab
+            .iter()
+            .any(|entry| entry.is_mounted_at_boot && !entry.needs_network && entry.point == Path::new(point));
         if !mount.is_local_disk() || mount.source.starts_with("/dev/drbd") {
             Location::Shared
         } else if point == "/" || (is_permanent && SYSTEM_MOUNT_POINTS.contains(&point)) {
@@ -216,6 +228,8 @@ mod tests {
 #/dev/sda9 /var ext4 defaults
 /dev/sda2 /usr ext4 defaults
 /dev/san/home /home xfs rw,noauto
+/dev/drbd1 /srv/standby ext4 noauto
+server:/ /net nfs x-systemd.automount
 server:/ /mnt/not\\040now nfs defaults
 ";
         Disks { mounts: Mounts::parse(mounts), fstab: parse_fstab(fstab) }
@@ -231,6 +245,15 @@ server:/ /mnt/not\\040now nfs defaults
             for directory in directories {
                 assert_eq!(disks().by_tables(Path::new(directory)), expected, "{directory}");
             }
+        }
+    }
+
+    #[test]
+    fn a_mount_is_missing_only_if_the_boot_should_have_made_it() {
+        for (directory, expected) in
+            [("/mnt/not now/data", Some("/mnt/not now")), ("/srv/standby/data", None), ("/net/data", None)]
+        {
+            assert_eq!(disks().missing_mount_of(Path::new(directory)), expected.map(PathBuf::from));
         }
     }
 

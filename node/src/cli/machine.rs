@@ -30,6 +30,12 @@ pub(super) struct Machine {
 }
 
 impl Machine {
+    /// Takes the name and the address of `earlier` where the options give none.
+    pub(super) fn default_to(&mut self, earlier: &Peer) {
+        self.name.get_or_insert_with(|| earlier.name.clone());
+        self.address.get_or_insert_with(|| earlier.address.clone());
+    }
+
     pub(super) fn name(&self) -> anyhow::Result<String> {
         let name = match &self.name {
             Some(name) => name.clone(),

@@ -1,4 +1,4 @@
-//! Writes the files of the first node of a cluster. Existing files are never overwritten.
+//! Writes the files of the first node of a cluster. Keys and configuration are never overwritten.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -97,6 +97,8 @@ pub struct Founding {
     /// Files that an interrupted `holdfast init` has left behind. They will be renamed rather than deleted,
     /// because they may contain keys.
     leftovers: Vec<PathBuf>,
+    /// Whether an earlier `holdfast init` has made the keys. They are kept for its tokens.
+    has_keys: bool,
 }
 
 impl Founding {
@@ -106,9 +108,12 @@ impl Founding {
     /// # Errors
     ///
     /// Fails if the resulting configuration would be invalid, or if this machine already has files that
-    /// belong to a cluster.
+    /// belong to a cluster that has run.
     pub fn plan(path: &Path, template: &Template, own: Peer, initial: Initial) -> anyhow::Result<Self> {
-        require_no_node(path)?;
+        let earlier = never_started(path)?;
+        if earlier.as_ref().is_none_or(|earlier| earlier.id != own.id) {
+            require_no_node(path)?;
+        }
         let mut problems = Vec::new();
         Peer::problems(&[&initial.expected_nodes, std::slice::from_ref(&own)].concat(), false, &mut problems);
         ensure!(problems.is_empty(), "the nodes are not valid:\n{}", Problems(problems));
@@ -129,10 +134,14 @@ impl Founding {
             config.samba.is_some() || initial_addresses == 0,
             "public addresses need Samba, which the configuration lacks"
         );
+        let text = provided.is_none().then_some(text);
+        // Without its configuration, an earlier setup is begun again like an interrupted one.
+        if earlier.is_some() && provided.is_some() {
+            return Ok(Self { config, text, node_file, leftovers: Vec::new(), has_keys: true });
+        }
         let authority = Authority::beside(&config.node.tls);
-        let members = config.node.data_dir.join("members");
         ensure!(
-            !members.exists(),
+            !has_run(&config),
             "{} has the data of a cluster, so nothing was written. If that cluster is gone, empty the directory",
             config.node.data_dir.display()
         );
@@ -147,10 +156,11 @@ impl Founding {
         leftovers.retain(|file| file.exists());
         if let Some(file) = leftovers.first()
             && !note(path).exists()
+            && earlier.is_none()
         {
             bail!("{} exists, so nothing was written. If no cluster uses it, move it away", file.display());
         }
-        Ok(Self { config, text: provided.is_none().then_some(text), node_file, leftovers })
+        Ok(Self { config, text, node_file, leftovers, has_keys: false })
     }
 
     /// Writes the configuration, the certificate authority (CA), this node's certificate, and the key that
@@ -161,9 +171,26 @@ impl Founding {
     /// Fails if a file cannot be written.
     pub fn write(&self) -> anyhow::Result<()> {
         let config = &self.config;
+        let node_file = NodeFile::beside(&config.path);
+        if !self.has_keys && node_file.exists() {
+            fs::remove_file(&node_file).with_context(|| format!("cannot remove {}", node_file.display()))?;
+        }
         if let Some(text) = &self.text {
             write(&config.path, text, Readers::All)?;
         }
+        if !self.has_keys {
+            self.make_keys()?;
+        }
+        for node in self.node_file.initial.iter().flat_map(|initial| &initial.expected_nodes) {
+            write(&reservation(config, node.id), "", Readers::Owner)?;
+        }
+        // Write `node.toml` last. The sidecar does not start without this file, so it never sees an
+        // incomplete setup.
+        self.node_file.save(&config.path)
+    }
+
+    fn make_keys(&self) -> anyhow::Result<()> {
+        let config = &self.config;
         let tls = &config.node.tls;
         let authority = Authority::beside(tls);
         for old in &self.leftovers {
@@ -171,16 +198,27 @@ impl Founding {
             fs::rename(old, aside).with_context(|| format!("cannot move {} away", old.display()))?;
         }
         authority.init()?;
-        for node in self.node_file.initial.iter().flat_map(|initial| &initial.expected_nodes) {
-            write(&reservation(config, node.id), "", Readers::Owner)?;
-        }
         let files = authority.issue(&node_certificate(config.node.id), SystemTime::now() + VALID_FOR)?;
         fs::rename(files, tls).with_context(|| format!("cannot create {}", tls.display()))?;
-        make_key(&config.key_file())?;
-        // Write `node.toml` last. The sidecar does not start without this file, so it never sees an
-        // incomplete setup.
-        self.node_file.save(&config.path)
+        make_key(&config.key_file()).map(drop)
     }
+}
+
+/// Returns what `holdfast init` has written beside the configuration at `path`, if the sidecar has not formed
+/// the cluster yet. Until then, `init` can be repeated with other options.
+///
+/// # Errors
+///
+/// Fails if the configuration or `node.toml` cannot be read, or is invalid.
+pub fn never_started(path: &Path) -> anyhow::Result<Option<NodeFile>> {
+    let Some(file) = NodeFile::load(path)?.filter(|file| file.initial.is_some()) else { return Ok(None) };
+    let text = read_if_there(path)?.unwrap_or_else(|| SAMPLE.to_owned());
+    let config = Config::parse(path, &text, Some(file.clone()))?;
+    Ok((!has_run(&config)).then_some(file))
+}
+
+fn has_run(config: &Config) -> bool {
+    config.node.data_dir.join("members").exists()
 }
 
 /// Gives the configuration at `path` the kind of storage in `section`, whose lines include the header. Other
