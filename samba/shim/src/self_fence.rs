@@ -215,7 +215,14 @@ pub(crate) fn is_passive() -> bool {
 /// Removes the delay from the main process's kill timer. Call this before a tree connect. The delay is safe
 /// only while that process serves no client, but with `smbd --interactive` it serves the client itself.
 pub(crate) fn before_tree_connect() {
-    if listener::resign() && is_armed() {
+    if listener::resign() {
+        apply_timer_delay();
+    }
+}
+
+/// Sets the kill timer at once after its delay has changed, instead of at the next check.
+fn apply_timer_delay() {
+    if is_armed() {
         without_signals(follow_lease);
     }
 }

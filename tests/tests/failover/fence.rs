@@ -49,7 +49,9 @@ async fn a_client_whose_storage_hangs_for_longer_than_the_lease_is_served_when_i
 /// for seconds. The test imitates such a stall with SIGSTOP.
 #[test(Samba, Long)]
 async fn a_main_process_that_pauses_for_longer_than_the_lease_costs_no_connection_unless_it_hangs() {
-    let cluster = cluster().await;
+    let mut cluster = cluster().await;
+    // The clients may come as soon as `smbd` listens, before its self-fence thread's next check.
+    cluster.restart_smbd(0).await.unwrap();
     let (_, session, share) = new_client(&cluster, 0).await;
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
     let main = Pid::from_raw(cluster.smbd(0).pid().unwrap());

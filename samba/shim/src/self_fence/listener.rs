@@ -27,6 +27,7 @@ pub(crate) fn listens() -> bool {
     let is_main = instance::current().is_some_and(|process| process.main_pid == instance::pid());
     if is_main && !HAS_LISTENED.swap(true, Ordering::Relaxed) {
         ONLY_LISTENS.store(true, Ordering::Relaxed);
+        super::apply_timer_delay();
     }
     is_main
 }
