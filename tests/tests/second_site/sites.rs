@@ -48,6 +48,7 @@ impl Sites {
         sites.cluster.0.start_all().await.unwrap();
         sites.cluster.0.wait_for_protection(0).await.unwrap();
         sites.address_at(0).await;
+        sites.cluster.0.wait_for_protection(0).await.unwrap();
         let refusal = sites.run(REMOTE, "shares sync projects").await.unwrap_err();
         assert!(refusal.contains("--overwrite"), "{refusal}");
         sites.follow(first_copy).await;
@@ -136,10 +137,14 @@ impl Sites {
         wait::until!(holder().await, "the public address")
     }
 
-    pub(super) async fn address_at(&self, node: usize) {
-        if self.active().await != node {
-            let command = format!("addresses move {} files{}", Machine::free_address(), node + 1);
-            self.run(node, &command).await.unwrap();
+    /// Moves the public address to a node of the pair. On a pair, only a drain does that.
+    pub(super) async fn address_at(&mut self, node: usize) {
+        let holder = self.active().await;
+        if holder != node {
+            self.cluster.0.drain(holder).await.unwrap();
+            wait::until!(self.active().await == node, "the address at the other node");
+            self.cluster.0.undrain(holder).await.unwrap();
+            self.cluster.0.start_smbd(holder).await.unwrap();
         }
     }
 
