@@ -16,21 +16,22 @@ use crate::smbd::Smbd;
 /// An upper bound on the number of log entries needed to fill the small disks of these tests.
 const ENTRIES_MAX: usize = 100_000;
 
-/// A node with a full disk must report it and end within this time.
+/// A node whose log cannot take another entry must report that and end within this time.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Fills the Raft log by connecting to new shares until the node accepts no more. Returns the shares whose
-/// log entries were acknowledged.
-fn fill_log(site: &Site, name_len: usize) -> BTreeSet<String> {
+/// log entries were acknowledged, and when the request that failed was sent.
+fn fill_log(site: &Site, name_len: usize) -> (BTreeSet<String>, Instant) {
     let mut smbd = Smbd::welcome(&site.run_dir);
     let mut acknowledged = BTreeSet::new();
     for number in 0..ENTRIES_MAX {
         let share = format!("{number:0name_len$}");
+        let sent_at = Instant::now();
         match smbd.tree_connect(&share) {
             Ok(Some(Reply::Proceed)) => assert!(acknowledged.insert(share)),
             // The sidecar has refused the request or closed the connection, so the log entry for this share
             // is not acknowledged.
-            Ok(_) | Err(_) => return acknowledged,
+            Ok(_) | Err(_) => return (acknowledged, sent_at),
         }
     }
     panic!("the disk does not get full")
@@ -65,8 +66,7 @@ fn a_full_disk_ends_the_node_and_loses_no_acknowledged_entry() {
     assert_eq!(Smbd::welcome(&site.run_dir).tree_connect("first").expect("an answer"), Some(Reply::Proceed));
     let ballast = site.data_dir.join("ballast");
     fs::write(&ballast, vec![0; 16 << 20]).expect_err("it is as large as the disk");
-    let began = Instant::now();
-    let acknowledged = fill_log(&site, 8000);
+    let (acknowledged, began) = fill_log(&site, 8000);
     assert_says_full(&site, &sidecar.wait_for_failure(), "No space left on device");
     assert!(began.elapsed() < EXIT_TIMEOUT, "it took {:?}", began.elapsed());
 
@@ -90,7 +90,7 @@ fn a_limit_of_the_file_size_ends_the_node_and_loses_no_acknowledged_entry() {
     // for the 2 MiB file that the sidecar shares with `smbd` (the shared page). Ignore SIGXFSZ, so that the
     // node gets an error at the limit instead of being killed.
     let sidecar = Sidecar::spawn_until(site.run_after("trap '' XFSZ; ulimit -f 5120"), "waiting for smbd");
-    let acknowledged = fill_log(&site, 8000);
+    let (acknowledged, _) = fill_log(&site, 8000);
     assert_says_full(&site, &sidecar.wait_for_failure(), "File too large");
 
     let sidecar = site.start();
