@@ -182,8 +182,8 @@ impl Tdb {
     /// Samba's hash of a file's name, which distinguishes hard links. `path` is relative to `service_path`.
     #[must_use]
     pub fn name_hash(&self, service_path: &str, path: &str) -> u32 {
-        // Samba hashes the terminating zero, too.
-        let name = format!("{}/{path}\0", service_path.trim_end_matches('/'));
+        // Samba hashes the terminating zero, too, and adds the slash even if `service_path` is `/`.
+        let name = format!("{service_path}/{path}\0");
         let mut key = TdbData::of(name.as_bytes());
         // SAFETY: the function only reads the bytes of `key`.
         unsafe { (self.0.jenkins_hash)(&raw mut key) }

@@ -166,9 +166,16 @@ async fn another_open_under_the_same_id_is_a_conflict_and_leaves_no_trace(server
 
 #[test(EverySamba)]
 async fn names_are_hashed_as_smbd_hashes_them() {
-    let [image] = Server::start(samba()).await.images([leased("report.docx")]).await;
-    let hash = Tdb::load().unwrap().name_hash(&image.cookie().service_path, image.path());
-    assert_eq!(hash, image.entry().name_hash);
+    let [usual] = Server::start(samba()).await.images([leased("report.docx")]).await;
+    // Shares with `vfs_ceph` or `vfs_glusterfs` often have the path `/`.
+    let share_options = vec![("path".to_owned(), "/".to_owned())];
+    let (site, smbd) = single_smbd(samba(), SmbdOptions { share_options, ..SmbdOptions::default() }).await;
+    let path = site.share_dir().join("report.docx").display().to_string()[1..].replace('/', r"\");
+    let [in_root] = Server { site, smbd, layout: samba().layout() }.images([leased(&path)]).await;
+    for image in [usual, in_root] {
+        let hash = Tdb::load().unwrap().name_hash(&image.cookie().service_path, image.path());
+        assert_eq!(hash, image.entry().name_hash, "{}", image.path());
+    }
 }
 
 #[test(Samba)]
