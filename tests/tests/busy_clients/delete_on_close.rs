@@ -66,6 +66,43 @@ async fn the_file_stays_until_the_handle_is_closed_purged_or_expired() {
     }
 }
 
+/// Samba finds a mark for deletion by the hash of the file's name, so the reclaim must correct that name in
+/// Samba's records.
+#[test(EverySamba, Long)]
+async fn a_mark_for_deletion_survives_after_an_interrupted_rename() {
+    for options in [pair(), separate()] {
+        let mut scene = Scene::start_with(Mode::Strict, options).await;
+        let owner = scene.client().await;
+        let mut opens = Vec::new();
+        for name in ["closed", "purged"] {
+            let open = owner.durable(CreateRequest::durable_v2_with_lease(name)).await;
+            let path = format!("{name}, renamed");
+            // Imitate a death between the rename and the store of its records. The write makes `smbd`
+            // announce a change, as it does before a rename.
+            fs::rename(scene.path(name), scene.path(&path)).unwrap();
+            open.write(0, OLD).await.unwrap();
+            opens.push(CreateRequest { path, ..open.reconnect_request() });
+        }
+        let first = scene.node;
+        scene.fail([&owner]).await;
+        let owner = scene.again(&owner).await;
+        for request in &mut opens {
+            let open = owner.tree.create(request.clone()).await.unwrap();
+            request.path += " twice";
+            open.rename(&request.path, false).await.unwrap();
+            open.set_delete_pending(true).await.unwrap();
+        }
+
+        scene.cluster.start_node(first).await.unwrap();
+        scene.fail([&owner]).await;
+        let owner = scene.again(&owner).await;
+        owner.tree.create(opens[0].clone()).await.unwrap().close().await.unwrap();
+        assert!(!scene.path(&opens[0].path).exists(), "the CLOSE has left the file");
+        let new = scene.client().await.open(&opens[1].path).await;
+        assert_eq!(new.response().action, CreateAction::Created);
+    }
+}
+
 /// The handle's own lease needs no break, so Samba would let the client write to the old file.
 #[test(Samba, Long)]
 async fn a_file_that_is_opened_again_instead_of_reclaimed_is_a_new_one() {

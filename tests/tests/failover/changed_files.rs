@@ -380,6 +380,12 @@ async fn an_open_survives_a_death_in_the_middle_of_a_rename() {
             open.write(0, before.as_bytes()).await.unwrap();
         }
         fs::write(directory.join(&batch[0]), "another file").unwrap();
+        let [linked, link] = names("linked", "link");
+        share.create(CreateRequest::new(&link)).await.unwrap().close().await.unwrap();
+        fs::hard_link(directory.join(&link), directory.join(&linked)).unwrap();
+        let ambiguous = share.create(CreateRequest::durable_v2_with_batch(&linked)).await.unwrap();
+        fs::rename(directory.join(&linked), directory.join("folder").join(&linked)).unwrap();
+        ambiguous.write(0, b"linked").await.unwrap();
 
         let survivor = if victim == "node" {
             cluster.kill(0).unwrap();
@@ -407,6 +413,8 @@ async fn an_open_survives_a_death_in_the_middle_of_a_rename() {
             assert_eq!(open.read(0, 100).await.unwrap(), before.as_bytes());
             reclaimed.push(open);
         }
+        // The search would find the other link, and the client might then rename or delete that one.
+        assert_refused(share.create(ambiguous.reconnect_request()).await, NtStatus::OBJECT_NAME_NOT_FOUND);
         // A later rename works as usual.
         reclaimed[0].rename(&leased[0], false).await.unwrap();
         assert!(directory.join(&leased[0]).exists());

@@ -59,6 +59,7 @@ real! {
     fn tdb_fetch(tdb: *mut Context, key: Data) -> Data;
     fn tdb_chainlock(tdb: *mut Context, key: Data) -> c_int;
     fn tdb_chainunlock(tdb: *mut Context, key: Data) -> c_int;
+    fn tdb_jenkins_hash(key: &mut Data) -> u32;
     fn map_nt_error_from_tdb(error: c_int) -> Status;
 }
 

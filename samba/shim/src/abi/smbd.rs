@@ -787,6 +787,11 @@ real! {
     fn become_root() -> ();
     fn unbecome_root() -> ();
     fn global_messaging_context() -> Opaque;
+    fn get_existing_share_mode_lock(parent: Opaque, file: FileId) -> Opaque;
+    fn rename_share_filename(
+        messages: Opaque, lock: Opaque, file: FileId, root: *const c_char, old_hash: u32, new_hash: u32,
+        name: Name
+    ) -> bool;
     fn smbd_reinit_after_fork(
         messaging: Opaque, events: Events, parent_lives_long: bool, name_before_4_18: *const c_char
     ) -> Status;

@@ -1,10 +1,10 @@
-//! Finds the new name of a file that was being renamed when its node died.
+//! Finds the new name of a file that was being renamed when its node died, and completes the rename.
 //!
 //! Samba first renames a file, and then stores the new name in its database records. If the node dies between
 //! those steps, all records still contain the old name, so a reclaim does not find the file. This module then
 //! searches for the file's inode: first in the folder of the old name, then in the whole share. The search
 //! runs in the process that serves the client, as the client's user, and goes through the share's VFS
-//! modules.
+//! modules. After the reclaim, the module stores the new name in Samba's records.
 
 use std::collections::{HashSet, VecDeque};
 use std::ffi::{CStr, CString, OsStr};
@@ -12,7 +12,9 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use super::sync;
-use crate::abi::smbd::{self, Conn};
+use crate::abi::libtdb::{self, Data};
+use crate::abi::smbd::{self, Conn, Fsp};
+use crate::abi::tevent::Frame;
 use crate::abi::vfs;
 
 /// The maximum number of directory entries that one search reads. On a local disk, this keeps the client
@@ -32,6 +34,31 @@ pub(super) fn new_name_of(conn: Conn, inode: u64, known_as: &CStr) -> Option<CSt
     let first = Path::new(OsStr::from_bytes(known_as.to_bytes())).parent().unwrap_or(Path::new(""));
     let found = find(|folder| entries(conn, folder, NAMES_MAX).unwrap_or_default(), inode, first)?;
     CString::new(found.into_os_string().into_vec()).ok()
+}
+
+/// Replaces the path `former` with the name of `fsp` in the file's share modes and leases, as the second step
+/// of Samba's rename does. Returns whether that has succeeded.
+///
+/// Samba finds an open's entry and its mark for deletion by the hash of the handle's name. An entry with the
+/// former name would miss every later rename and mark, and so would the open's replicated image.
+pub(super) fn complete_rename(fsp: Fsp, former: &CStr) -> bool {
+    let frame = Frame::new();
+    let (file, root, name) = (fsp.file_id(), fsp.conn().directory(), fsp.name());
+    let [old, new] = [former, name.path()].map(|path| name_hash(root, path));
+    // SAFETY: Samba holds no share-mode lock after a reconnect. The lock is released with the frame, which
+    // also stores the record.
+    unsafe {
+        let lock = smbd::get_existing_share_mode_lock(frame.as_parent(), file);
+        let messages = smbd::global_messaging_context();
+        !lock.is_null() && smbd::rename_share_filename(messages, lock, file, root.as_ptr(), old, new, name)
+    }
+}
+
+/// Samba's hash of a path in the share whose directory is `root`. Samba 4.25 does not export its function.
+fn name_hash(root: &CStr, path: &CStr) -> u32 {
+    let full = [root.to_bytes(), b"/", path.to_bytes_with_nul()].concat();
+    // SAFETY: the function only reads the bytes of `full`.
+    unsafe { libtdb::tdb_jenkins_hash(&mut Data::from_slice(&full)) }
 }
 
 /// Lists at most `count` entries of a folder. Returns the `errno` if the folder cannot be opened.

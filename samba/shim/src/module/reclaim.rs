@@ -80,10 +80,17 @@ struct Reclaim {
     refusal: Option<Refusal>,
 }
 
+/// The paths of a file that was renamed without a change to Samba's records.
+struct Rename {
+    from: CString,
+    /// The cookie points to this string during the reclaim.
+    #[expect(dead_code, reason = "only Samba reads it")]
+    to: CString,
+}
+
 thread_local! {
     static PHASE: Cell<Phase> = const { Cell::new(Phase::None) };
-    /// The new path of a renamed file. The cookie points to this string during the reclaim.
-    static NEW_NAME: Cell<Option<CString>> = const { Cell::new(None) };
+    static RENAME: Cell<Option<Rename>> = const { Cell::new(None) };
 }
 
 /// Notes the start of a CREATE request. `reclaimed` is the id of the open that the client wants back, if any.
@@ -202,9 +209,9 @@ pub(super) unsafe extern "C" fn durable_reconnect(
     };
     let ended = opening().unwrap_or(begun);
     PHASE.set(Phase::Decided);
-    NEW_NAME.take();
+    let rename = RENAME.take();
     if status == SUCCESS {
-        ended.protect(id, share);
+        ended.protect(id, share, rename);
     } else {
         ended.give_back(id, status);
     }
@@ -214,8 +221,11 @@ pub(super) unsafe extern "C" fn durable_reconnect(
 impl Reclaim {
     /// Starts protecting the open that Samba has just reopened. It is too late for a refusal, so a failure
     /// ends the process.
-    fn protect(&self, id: u32, share: Protected) {
+    fn protect(&self, id: u32, share: Protected, rename: Option<Rename>) {
         let Some(fsp) = self.fsp else { self_fence::end_process() };
+        if rename.is_some_and(|rename| !moved_file::complete_rename(fsp, &rename.from)) {
+            self_fence::end_process();
+        }
         fsp.drop_cached_data();
         let Some(known) = self.claimed.known else {
             let persistent = Protected { is_relaxed: false, is_persistent: true, ..share };
@@ -275,10 +285,11 @@ impl Reclaim {
     fn accept(&self, cookie: Cookie) -> Result<(), Refusal> {
         let Some(known) = &self.claimed.known else { return Ok(()) };
         let ids = (cookie.file(), cookie.inode());
-        if let Some(moved) = locate(self.conn, cookie.share_path(), cookie.path(), ids, known)? {
-            // SAFETY: `NEW_NAME` keeps the string `moved` alive until the reclaim has ended.
-            unsafe { cookie.set_path(&moved) };
-            NEW_NAME.set(Some(moved));
+        if let Some(to) = locate(self.conn, cookie.share_path(), cookie.path(), ids, known)? {
+            let from = cookie.path().to_owned();
+            // SAFETY: `RENAME` keeps the string `to` alive until the reclaim has ended.
+            unsafe { cookie.set_path(&to) };
+            RENAME.set(Some(Rename { from, to }));
         }
         Ok(())
     }
@@ -308,8 +319,12 @@ pub(super) fn locate(
         found => return compare(found?).map(|()| None),
     };
     let moved = moved.ok_or(Refusal::FileMissing)?;
-    compare(find(&moved)?)?;
-    Ok(Some(moved))
+    let fsp = find(&moved)?;
+    // The search may have found another hard link, which the client must not rename or delete.
+    if fsp.name().stat().nlink > 1 {
+        return Err(Refusal::FileMissing);
+    }
+    compare(fsp).map(|()| Some(moved))
 }
 
 /// Decodes the cookie. In a reclaim, also verifies the file before Samba has changed anything.

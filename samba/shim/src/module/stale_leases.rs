@@ -10,7 +10,7 @@ use std::mem::ManuallyDrop;
 use shim_protocol::{Reply, Request};
 
 use super::tree_connect;
-use crate::abi::smbd::{Conn, FileId, Name};
+use crate::abi::smbd::{Conn, FileId, Name, get_existing_share_mode_lock};
 use crate::abi::status::{INVALID_PARAMETER, SHARING_VIOLATION, Status};
 use crate::abi::tevent::Frame;
 use crate::abi::{Opaque, real};
@@ -26,7 +26,6 @@ struct PurgedLease {
 }
 
 real! {
-    fn get_existing_share_mode_lock(parent: Opaque, file: FileId) -> Opaque;
     fn remove_lease_if_stale(lock: Opaque, client_guid: *const u8, lease_key: *const u8) -> Status;
 }
 
