@@ -5,7 +5,7 @@
 use std::{env, net::IpAddr, sync::Arc};
 
 use harness::{cluster::Clustering, cluster_fs::FsKind, machines::Machine};
-use proto::pb::ops::v1::Condition;
+use proto::pb::ops::v1::{Awaited, Condition, Wait};
 
 use crate::moved_addresses::{FaithfulClient, LOG_CLIENTS, at_all_addresses, connect, until_known};
 use crate::prelude::*;
@@ -193,6 +193,11 @@ async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4
     if cluster.ctdbd(0).is_some() { cluster.kill_smbd(0) } else { cluster.kill(0) }.unwrap();
     site.machines[0].sh("ip link set eth1 down");
     cluster.wait_until("the death", 2, |status| !status.nodes[0].up).await.unwrap();
+    // No failover can work before the storage fence, which on CephFS comes later than `WATCHED_FOR`. A damage
+    // may prevent the fence.
+    let is_for_fence = |wait: &Wait| matches!(wait.awaited(), Awaited::Release | Awaited::Fence);
+    let is_fenced = |status: &StatusResponse| !status.waits.iter().any(is_for_fence);
+    let _ = timeout(NOTICED_WITHIN, cluster.wait_until("the fence", 2, is_fenced)).await;
     let failover = async {
         let has_taken_over = |status: &StatusResponse| !status.nodes[0].up && status.nodes[1].drain.is_none();
         cluster.wait_until("the takeover", 1, has_taken_over).await.ok()?;
