@@ -174,13 +174,16 @@ impl Site {
     }
 
     fn nodes(&self) -> String {
+        let verdict = self.verdict();
         let line = |node: &NodeStatus| {
-            let flags = [node.votes, node.is_ready, node.can_take_over, node.admits_clients];
-            let names = ["votes", "ready", "can-take-over", "admits-clients"].into_iter().zip(flags);
+            let could_serve = verdict.could_serve(node);
+            let flags = [node.votes, node.is_ready, could_serve, node.can_take_over, node.admits_clients];
+            let names =
+                ["votes", "ready", "could-serve", "can-take-over", "admits-clients"].into_iter().zip(flags);
             let names = Vec::from_iter(names.filter(|(_, is_set)| *is_set).map(|(name, _)| name));
             format!("node {}: [{}]\n", node.node_id, names.join(" "))
         };
-        self.verdict().nodes.iter().map(line).collect()
+        verdict.nodes.iter().map(line).collect()
     }
 }
 

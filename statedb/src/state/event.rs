@@ -248,3 +248,21 @@ impl fmt::Display for EventKind {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::OWNER;
+
+    #[test]
+    fn an_event_is_about_the_opens_that_it_names() {
+        let [open, with, other] = [1, 2, 3].map(DurableFileId);
+        for (kind, expected) in [
+            (EventKind::Reclaimed { open, owner: OWNER }, [true, false, false]),
+            (EventKind::Contradiction { open, with }, [true, true, false]),
+            (EventKind::NodeUp { owner: OWNER }, [false; 3]),
+        ] {
+            assert_eq!([open, with, other].map(|id| kind.is_about(id)), expected, "{kind:?}");
+        }
+    }
+}

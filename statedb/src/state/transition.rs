@@ -152,4 +152,20 @@ mod tests {
         server.apply(&Command::ExpireOpens);
         assert_eq!(transitions(&mut server), [(2, expired)]);
     }
+
+    #[test]
+    fn an_open_that_is_not_durable_is_lost_to_a_drain_only_on_a_drained_node() {
+        let mut server = OneServer::new();
+        let instance = Instance([2; 16]);
+        server.apply(&Command::RegisterNode { node: NodeId(2), instance, arbiter: Arbiter::SmbServer });
+        server.ask(Request::ServeShare(description(1).share));
+        for id in [1, 2] {
+            server.ask(Request::Grant(Box::new(OpenDescription { oplock: Oplock::None, ..description(id) })));
+        }
+        let closed = |loss| TransitionKind::Closed { reason: None, loss };
+        assert_eq!(ask(&mut server, Request::Close(DurableFileId(1))), [(1, closed(Loss::Nothing))]);
+
+        server.apply(&Command::DrainNode { node: OWNER.node });
+        assert_eq!(ask(&mut server, Request::Close(DurableFileId(2))), [(2, closed(Loss::Drain(OWNER)))]);
+    }
 }

@@ -205,4 +205,22 @@ mod tests {
         assert!(server.state.delete_pending(file).is_some_and(|it| it.is_outdated()));
         assert!(server.state.reflects(server.owner, &write));
     }
+
+    #[test]
+    fn a_disconnected_open_accepts_a_change_only_from_a_process_that_has_an_open_of_the_file() {
+        let open = fixtures::description(1);
+        let (id, file) = (open.durable_file_id, open.file);
+        let mut server = fixtures::OneServer::new();
+        server.ask(Request::ServeShare(open.share.clone()));
+        server.ask(Request::Grant(Box::new(open)));
+        server.ask(Request::Disconnect(id));
+
+        let mut is_changing_after = |opens| {
+            let change = FileChanging { file, opens, changes_data: false, is_dirty: false };
+            server.ask(Request::FileChanging(change));
+            server.state.open(id).unwrap().description.file_state.is_some_and(|known| known.is_changing)
+        };
+        assert!(!is_changing_after(Vec::new()));
+        assert!(is_changing_after(vec![id]));
+    }
 }
