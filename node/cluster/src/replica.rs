@@ -4,13 +4,13 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use statedb::{Arbiter, Command, DurableFileId, Instance, LogId, Open, Outcome, Owner, State};
+use statedb::{Arbiter, Command, DurableFileId, Instance, LogId, Open, Outcome, Owner, Request, State};
 use support::os;
 use tracing::{error, info, warn};
 
 use crate::authentication::Authenticator;
 use crate::consensus::{Answer, Consensus};
-use crate::proposer::Proposer;
+use crate::proposer::{Proposer, RequestError};
 use crate::raft::ProposeError;
 
 /// [`Replica::changed`] reads the state at most this often, so that it adds little load to a busy node.
@@ -140,6 +140,9 @@ impl Replica {
     /// registration. Returns the `Proposer` for the incarnation number that the cluster has assigned. Returns
     /// `None` if the cluster refuses the instance, which must then exit.
     ///
+    /// If the instance has outlived a sidecar, each request of that sidecar has either been applied here when
+    /// the call returns, or will be rejected.
+    ///
     /// `arbiter` says who resolves conflicts between opens. It is ignored if the instance is already
     /// registered.
     ///
@@ -163,12 +166,22 @@ impl Replica {
             }
         };
         self.applied_through(log_id.index).await;
-        Some(Proposer::new(
+        let proposer = Proposer::new(
             Arc::clone(&self.consensus),
             Arc::clone(&self.authenticator),
             Owner { node, incarnation },
             first_sequence,
-        ))
+        );
+        // The cluster accepts the previous sidecar's requests until it sees one of this sidecar, so make an
+        // empty one. The registration cannot do that itself, because it may be committed again later.
+        if self.read(|state| state.node(node).is_some_and(|known| known.registered_at < log_id.index)) {
+            match proposer.propose(Request::ClaimAhead { opens: Vec::new() }).await {
+                Ok((log_id, _)) => self.applied_through(log_id.index).await,
+                Err(RequestError::ShuttingDown) => return std::future::pending().await,
+                Err(error) => warn!(%error, "the first request of a reattached SMB service has failed"),
+            }
+        }
+        Some(proposer)
     }
 
     /// Declares that `owner`, an incarnation (run) of this node's SMB service, is down. The caller must

@@ -33,7 +33,7 @@ use crate::opens::capture::Capture;
 use crate::opens::capture::degrade::forget_unprotected;
 use crate::opens::coordination::Coordination;
 use crate::opens::coordination_for;
-use crate::opens::local_opens::{LocalOpens, outdate_earlier_claims};
+use crate::opens::local_opens::LocalOpens;
 use crate::opens::orphans::crashed_processes::CrashedProcesses;
 use crate::opens::orphans::deletions::Deletions;
 use crate::opens::orphans::progress::Reconciled;
@@ -507,7 +507,6 @@ impl Registrar {
     ) -> Incarnation {
         let proposer = Arc::clone(proposer);
         let replica = self.context.replica.clone();
-        outdate_earlier_claims(&proposer, &replica).await;
         let mut own = replica.opens_of(proposer.owner()).await;
         let listed = own.extract_if(.., |open| open.description.is_only_listed());
         let listed = listed.map(|open| open.description.durable_file_id).collect();

@@ -377,8 +377,7 @@ impl Capture {
             Some(_) => local,
             None => match self.opens.replica.verified_open(id) {
                 None => None,
-                // The open belongs to this node but is not in the local index. It was proposed before this
-                // sidecar restarted, and committed only after the index had been rebuilt.
+                // The open belongs to this node but is not in the local index, so its process is unknown.
                 Some(open) if open.connected_through() == Some(self.opens.proposer.owner()) => {
                     Some(LocalOpen::committed(open.description, Some(UNKNOWN_PROCESS)))
                 }

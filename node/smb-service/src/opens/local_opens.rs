@@ -32,7 +32,6 @@ use tokio::sync::{Notify, OwnedMutexGuard, watch};
 use tracing::{debug, warn};
 
 use self::claims_ahead::ClaimsAhead;
-pub(crate) use self::claims_ahead::outdate_earlier_claims;
 use self::file_locks::FileLocks;
 pub(crate) use self::index::{LocalOpen, OpenIndex};
 use super::group_commit::GroupCommit;

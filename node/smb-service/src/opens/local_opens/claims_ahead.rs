@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use cluster::proposer::{Proposer, RequestError};
+use cluster::proposer::RequestError;
 use cluster::replica::Replica;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
@@ -281,20 +281,6 @@ impl LocalOpens {
             }
         };
         stream::iter(unused).for_each_concurrent(RETURN_CONCURRENCY, return_one).await;
-    }
-}
-
-/// Invalidates any advance claims that this sidecar proposed before its restart and that are not committed
-/// yet. If such a claim were committed later, nothing would give it back. Proposing an empty request is
-/// enough: once the cluster has seen a request from the restarted sidecar, it rejects all requests from
-/// before the restart.
-pub(crate) async fn outdate_earlier_claims(proposer: &Proposer, replica: &Replica) {
-    let serves_orphans = replica.read(|state| {
-        state.shares().any(|(share, serving)| serving == proposer.owner() && state.has_orphans(share))
-    });
-    if serves_orphans {
-        // The request fails only if the incarnation is over or the sidecar is exiting.
-        let _ = propose_and_apply(proposer, replica, Request::ClaimAhead { opens: Vec::new() }).await;
     }
 }
 
