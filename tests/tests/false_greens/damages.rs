@@ -196,7 +196,7 @@ async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4
     // No failover can work before the storage fence, which on CephFS comes later than `WATCHED_FOR`. A damage
     // may prevent the fence.
     let is_for_fence = |wait: &Wait| matches!(wait.awaited(), Awaited::Release | Awaited::Fence);
-    let is_fenced = |status: &StatusResponse| !status.waits.iter().any(is_for_fence);
+    let is_fenced = |status: &StatusResponse| status.has_quorum && !status.waits.iter().any(is_for_fence);
     let _ = timeout(NOTICED_WITHIN, cluster.wait_until("the fence", 2, is_fenced)).await;
     let failover = async {
         let has_taken_over = |status: &StatusResponse| !status.nodes[0].up && status.nodes[1].drain.is_none();
