@@ -25,6 +25,8 @@ pub(crate) struct KeyFilter {
 struct Inner {
     page: PageWriter,
     opens: BTreeMap<DurableFileId, Keys>,
+    /// The log indexes of this sidecar's grants, until the reconciler has seen them applied.
+    granted_at: BTreeMap<DurableFileId, u64>,
     files: BTreeMap<FileKey, usize>,
     leases: BTreeMap<[u8; 32], usize>,
     /// The files with a pending deletion. Each adds one to its reference count in `files`, so that it stays
@@ -59,6 +61,7 @@ impl KeyFilter {
         let inner = Inner {
             page,
             opens: BTreeMap::new(),
+            granted_at: BTreeMap::new(),
             files: BTreeMap::new(),
             leases: BTreeMap::new(),
             deleted: BTreeSet::new(),
@@ -142,6 +145,23 @@ impl KeyFilter {
         if let Some(before) = before {
             inner.count_down(before);
         }
+    }
+
+    /// Tracks an open whose grant is committed at the log index `index`, or before it.
+    pub(crate) fn track_granted(&self, description: &OpenDescription, index: u64) {
+        self.inner.lock().granted_at.insert(description.durable_file_id, index);
+        self.track(description);
+    }
+
+    /// Whether `state` is older than the grant of an open. A follower can get the response to a grant before
+    /// it applies the entry, so an open that its state lacks need not be closed.
+    pub(crate) fn is_granted_after(&self, id: DurableFileId, state: &State) -> bool {
+        let granted_at = &mut self.inner.lock().granted_at;
+        let is_newer = granted_at.get(&id).copied() > state.applied().map(|log_id| log_id.index);
+        if !is_newer {
+            granted_at.remove(&id);
+        }
+        is_newer
     }
 
     /// Marks a tracked open as remote, which means that this node's `smbd` does not hold it. Under CTDB,

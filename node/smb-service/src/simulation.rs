@@ -140,6 +140,8 @@ impl Simulation<'_> {
             "cut-off" | "reconnect" => world(|world| world.machine(node).is_cut_off = event == "cut-off"),
             "break-fence" => world(|world| world.machine(node).has_broken_fence = true),
             "delay-next-commit" => world(|world| world.machine(node).next_commit_delay_ms = 200),
+            "delay-blocking-work" => world(|world| world.blocking_delay_ms = 50),
+            "lag" => world(|world| world.machine(node).lags_until_ms = world.now_ms + 200),
             "drain" => drop(world(|world| world.commit(Command::DrainNode { node: NodeId(node) }))),
             "undrain" => drop(world(|world| world.commit(Command::UndrainNode { node: NodeId(node) }))),
             _ => return false,

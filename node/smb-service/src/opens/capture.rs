@@ -30,7 +30,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use cluster::proposer::RequestError;
+use cluster::proposer::{Decided, RequestError};
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use samba::records::{BrlockEntry, OpenGlobal, ServerId, SharedRecord, file_key};
@@ -472,14 +472,14 @@ impl Capture {
         // Add the open to the key filter, which tells the shim which records to report. Do so before the
         // commit, because smbd may change the open as soon as it is allowed to store the open's record.
         self.opens.key_filter.track(&description);
-        let outcome = self.grant(&description).await?;
+        let (log_id, outcome) = self.grant(&description).await?;
         if outcome != Outcome::Granted {
             self.opens.replica.read(|state| self.opens.key_filter.forget(description.durable_file_id, state));
             return Err(Refused::Rejected(outcome));
         }
         // Add the open to the key filter again. The reconciler removes an open from the filter if the cluster
         // does not know it, so it may have removed this open before the commit.
-        self.opens.key_filter.track(&description);
+        self.opens.key_filter.track_granted(&description, log_id.index);
         // The open is now protected, so remove it from the count of unprotected opens. It may be in that
         // count after a restart of the sidecar, if the sidecar found the open's record before the shim asked
         // to replicate the open.
@@ -495,11 +495,11 @@ impl Capture {
     /// grant for the new file then conflicts with the old open. A grant is therefore retried for a while if
     /// the file of the conflicting open is being deleted. After any other conflict, the grant is retried
     /// once, because the CLOSE of the conflicting open may not be committed yet.
-    async fn grant(&self, description: &OpenDescription) -> Result<Outcome, Refused> {
+    async fn grant(&self, description: &OpenDescription) -> Result<Decided, Refused> {
         let deadline = Instant::now() + DELETED_FILE_CLOSE_TIMEOUT;
         let mut is_first = true;
         loop {
-            let (_, outcome) = self.opens.propose(Request::Grant(Box::new(description.clone()))).await?;
+            let (log_id, outcome) = self.opens.propose(Request::Grant(Box::new(description.clone()))).await?;
             match outcome {
                 Outcome::Rejected(Rejection::SharingViolation { with })
                     if std::mem::take(&mut is_first)
@@ -508,7 +508,7 @@ impl Capture {
                     debug!(durable_file_id = %description.durable_file_id, %with, "waiting for a conflicting open of another node to close");
                     sleep(GRANT_RETRY_INTERVAL).await;
                 }
-                outcome => return Ok(outcome),
+                outcome => return Ok((log_id, outcome)),
             }
         }
     }

@@ -134,7 +134,8 @@ impl Sidecar {
         let node = self.log.node;
         // While faults are enabled, sometimes skip applying new log entries. This models a real follower,
         // which may get the response to a proposal before it has applied the entry.
-        if !world(|world| world.has_faults) || below(2) == 0 {
+        let lags = world(|world| world.now_ms < world.machine(node).lags_until_ms);
+        if !lags && (!world(|world| world.has_faults) || below(2) == 0) {
             self.log.catch_up();
         }
         crashes.send_if_modified(|crashes| {

@@ -85,6 +85,8 @@ pub(super) struct Incoming {
 pub(super) struct World {
     pub now_ms: u64,
     pub has_faults: bool,
+    /// An extra delay for all work that a sidecar does on a blocking thread.
+    pub blocking_delay_ms: u64,
     pub log: Vec<Entry>,
     /// The state of the leader.
     pub state: State,
@@ -124,6 +126,8 @@ pub(super) struct Machine {
     pub has_broken_fence: bool,
     /// An extra delay for the node's next proposal, which lets later proposals overtake it.
     pub next_commit_delay_ms: u64,
+    /// Until this time, the node gets the responses to its proposals, but applies no log entry.
+    pub lags_until_ms: u64,
 }
 
 #[derive(Default)]
@@ -190,10 +194,12 @@ pub(super) struct Write {
 
 impl World {
     pub(super) fn begin(dir: &Path) {
-        support::os::SIMULATED_PAUSE.set(Some(|| Duration::from_millis(world(|world| world.delay_ms()))));
+        let pause = || Duration::from_millis(world(|world| world.delay_ms() + world.blocking_delay_ms));
+        support::os::SIMULATED_PAUSE.set(Some(pause));
         let machine = |node: u64| (node, Machine { dir: dir.join(node.to_string()), ..Machine::default() });
         let mut new = Self {
             now_ms: 0,
+            blocking_delay_ms: 0,
             has_faults: false,
             log: Vec::new(),
             state: State::new(Limits::DEFAULT),

@@ -418,6 +418,10 @@ impl Reconciler {
     }
 
     fn compare(&mut self, state: &State, id: DurableFileId, progress: &mut Progress) {
+        // The open is compared again when its grant is applied.
+        if self.key_filter.is_granted_after(id, state) {
+            return;
+        }
         let current = &mut self.current;
         let here = current.records.incarnation;
         if let Some(open) = state.open(id) {
