@@ -96,6 +96,8 @@ impl LocalOpens {
     ) -> Self {
         let mut index = OpenIndex::default();
         for Open { description, state, .. } in opens {
+            // The previous sidecar's grant may have been committed after this sidecar had filled the filter.
+            key_filter.track(&description);
             // Take the connection state from the cluster, because the image may predate the last reclaim.
             let process = match state {
                 OpenState::Connected { .. } => Some(UNKNOWN_PROCESS),
