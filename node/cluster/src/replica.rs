@@ -178,7 +178,10 @@ impl Replica {
             match proposer.propose(Request::ClaimAhead { opens: Vec::new() }).await {
                 Ok((log_id, _)) => self.applied_through(log_id.index).await,
                 Err(RequestError::ShuttingDown) => return std::future::pending().await,
-                Err(error) => warn!(%error, "the first request of a reattached SMB service has failed"),
+                Err(error) => {
+                    warn!(%error, "the SMB service cannot reattach, and must end");
+                    return None;
+                }
             }
         }
         Some(proposer)

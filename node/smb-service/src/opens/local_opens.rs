@@ -224,7 +224,10 @@ impl LocalOpens {
             let disconnected: Vec<_> = changed.into_iter().filter(is_disconnected).collect();
             if !disconnected.is_empty() {
                 self.replica.read(|state| {
-                    for id in disconnected.into_iter().filter(|id| state.open(*id).is_none()) {
+                    let is_closed = |id: &DurableFileId| {
+                        state.open(*id).is_none() && !self.key_filter.is_granted_after(*id, state)
+                    };
+                    for id in disconnected.into_iter().filter(is_closed) {
                         index.remove(id);
                     }
                 });

@@ -92,7 +92,7 @@ struct PerIncarnation {
     has_read_databases: bool,
     to_compare: ToCompare,
     queue: Queue,
-    /// Opens whose records could not be stored or removed.
+    /// Opens whose records could not be stored or removed, or whose grant was not applied yet.
     to_retry: BTreeSet<DurableFileId>,
     /// For each open whose records could not be stored or removed, the time of the first failure. Only the
     /// first failure is logged.
@@ -418,8 +418,8 @@ impl Reconciler {
     }
 
     fn compare(&mut self, state: &State, id: DurableFileId, progress: &mut Progress) {
-        // The open is compared again when its grant is applied.
-        if self.key_filter.is_granted_after(id, state) {
+        if self.key_filter.is_granted_after(id, state) && state.open(id).is_none() {
+            self.current.to_retry.insert(id);
             return;
         }
         let current = &mut self.current;
@@ -459,6 +459,11 @@ impl Reconciler {
     /// false if the read must be retried.
     async fn read_databases(&mut self) -> bool {
         let Some(incarnation) = self.current.records.incarnation else { return true };
+        // A lease is resumed before the registration. Until that has ended, the previous sidecar's requests
+        // can still add opens.
+        if self.proposer.borrow().as_ref().is_none_or(|proposer| proposer.owner() != incarnation) {
+            return false;
+        }
         match self.smbd.records() {
             installation::Records::NotSeen => return false,
             installation::Records::Unknown => {
