@@ -179,7 +179,7 @@ impl Replica {
                 Ok((log_id, _)) => self.applied_through(log_id.index).await,
                 Err(RequestError::ShuttingDown) => return std::future::pending().await,
                 Err(error) => {
-                    warn!(%error, "the SMB service cannot reattach, and must end");
+                    warn!(%error, "the cluster has refused the SMB service that was running before this sidecar restarted; restart the service, and see `holdfast events` for the cause");
                     return None;
                 }
             }
