@@ -6,7 +6,7 @@
 //! exits, this sidecar commits `NodeDown` within milliseconds. If the cluster declares it down first, this
 //! sidecar kills its processes.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use cluster::proposer::Proposer;
 use cluster::service_lease::LeaseInstant;
+use futures::{StreamExt, stream};
 use parking_lot::Mutex as SyncMutex;
 use proto::pb::ops::v1::Finding;
 use shim_protocol::NodeSlot;
@@ -65,6 +66,10 @@ const HOLD_RENEW_INTERVAL: Duration = Duration::from_millis(50);
 /// Each time that the sidecar tells `smbd` to keep new clients waiting, the instruction is valid for at least
 /// this long. This is longer than a Raft election takes.
 const HOLD_MIN: Duration = Duration::from_secs(1);
+
+/// How many opens may wait for the lock of their file while a restarted sidecar learns their processes. A
+/// busy file may have thousands of opens, and new tree connects wait until all are learnt.
+const LEARN_CONCURRENCY: usize = 1024;
 
 /// Whether an `smbd` is registered with this run of the sidecar.
 #[derive(Clone, Debug)]
@@ -571,12 +576,14 @@ impl Registrar {
         }
         incarnation.capture.report_missed_grants(&found).await;
         incarnation.opens.return_earlier_claims(&found).await;
-        let opens = Arc::clone(&incarnation.opens);
-        let learnt = os::run_blocking(move || opens.learn_processes(found)).await;
-        for (open, record) in learnt.reclaimed {
-            incarnation.capture.report_missed_record(open, record).await;
-        }
-        let mut processes = learnt.processes;
+        let capture = &incarnation.capture;
+        let learnt = stream::iter(found).map(|record| async move {
+            // There may be hundreds of thousands of opens, and other tasks need this thread.
+            tokio::task::coop::consume_budget().await;
+            capture.learn_process(&record).await
+        });
+        let learnt = learnt.buffer_unordered(LEARN_CONCURRENCY).filter_map(std::future::ready);
+        let mut processes: BTreeSet<_> = learnt.collect().await;
         for open in missing {
             if let Err(error) = incarnation.capture.record_is_missing(open).await {
                 debug!(durable_file_id = %open, %error, "cannot close an open whose record is missing");

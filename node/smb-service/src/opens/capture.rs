@@ -241,11 +241,13 @@ impl Capture {
                 shared_records::catch_up(opens, open, handle.as_ref(), connection).await?
             }
             (Store { value, .. }, Scope::Record(record)) => {
+                self.learn_processes_of(record, connection).await?;
                 let reply = shared_record_changed(opens, record, Some(value), connection).await?;
                 self.coordination.record_changed(opens, record, Some(value), connection).await?;
                 return Ok(reply);
             }
             (Delete { .. }, Scope::Record(record)) => {
+                self.learn_processes_of(record, connection).await?;
                 shared_record_changed(opens, record, None, connection).await?;
                 self.coordination.record_changed(opens, record, None, connection).await?;
             }

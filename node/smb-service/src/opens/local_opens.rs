@@ -8,7 +8,7 @@ mod claims_ahead;
 mod file_locks;
 mod index;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ use statedb::{
 use support::error_chain::chain;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Notify, OwnedMutexGuard, watch};
-use tracing::{debug, warn};
+use tracing::debug;
 
 use self::claims_ahead::ClaimsAhead;
 use self::file_locks::FileLocks;
@@ -159,39 +159,6 @@ impl LocalOpens {
             Some(process) => self.smbd.host.has_lost_client(process).await,
             None => false,
         }
-    }
-
-    /// After a restart of the sidecar, learns from Samba's `records` which process serves each open. Also
-    /// updates each open's image from its record, unless that needs a commit.
-    pub(crate) fn learn_processes(&self, records: Vec<OpenGlobal>) -> Learnt {
-        let mut learnt = Learnt::default();
-        let Ok(layout) = self.smbd.layout() else { return learnt };
-        for record in records {
-            let Some(process) = process_of(record.holder()) else { continue };
-            let mut index = self.index();
-            let Some(local) = index.get(record.open_persistent_id) else { continue };
-            learnt.processes.insert(process);
-            if local.process != Some(UNKNOWN_PROCESS) {
-                continue;
-            }
-            let mut local = LocalOpen { process: Some(process), ..local.clone() };
-            let refreshed = OpenImage::of(&local.description, layout).and_then(|mut image| {
-                if image.open_global().allows_reconnect() && !record.allows_reconnect() {
-                    learnt.reclaimed.insert(record.open_persistent_id, record.clone());
-                } else {
-                    image.update_open_global(&record.encode(layout))?;
-                }
-                Ok(image)
-            });
-            match refreshed {
-                Ok(image) => local.description = described(&image, &local.description),
-                Err(error) => {
-                    warn!(durable_file_id = %record.open_persistent_id, error = %chain(&error), "the record of an open does not match its image")
-                }
-            }
-            index.insert(local);
-        }
-        learnt
     }
 
     /// Removes from the index each disconnected open in `opens` that this node no longer holds. Such an open
@@ -538,15 +505,6 @@ impl LocalOpens {
         }
         locked
     }
-}
-
-/// What a restarted sidecar has learnt from Samba's records.
-#[derive(Default)]
-pub(crate) struct Learnt {
-    /// The processes that serve opens.
-    pub(crate) processes: BTreeSet<u32>,
-    /// The records of the opens whose replicated image predates their last reclaim.
-    pub(crate) reclaimed: BTreeMap<DurableFileId, OpenGlobal>,
 }
 
 /// Cuts changed opens into batches of at most [`UPDATE_BYTES_MAX`] bytes. A larger open is a batch by itself.

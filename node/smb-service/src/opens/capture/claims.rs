@@ -16,12 +16,13 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use samba::OpenImage;
-use samba::records::OpenGlobal;
+use samba::records::{OpenGlobal, SharedRecord};
 use shim_protocol::{Refusal, Reply};
 use statedb::{
     AccessMask, CloseReason, CreateOptions, DurableFileId, Instance, Millis, Open, OpenDescription, Outcome,
     Reclaim, Rejection, Request, State,
 };
+use support::error_chain::chain;
 use support::tasks;
 use tokio::sync::OwnedMutexGuard;
 use tracing::{info, warn};
@@ -29,7 +30,7 @@ use tracing::{info, warn};
 use super::Capture;
 use super::degrade::{Scope, degrade};
 use crate::installation::topology::MinorChange;
-use crate::opens::local_opens::{LocalOpen, described, propose_and_apply};
+use crate::opens::local_opens::{LocalOpen, UNKNOWN_PROCESS, described, process_of, propose_and_apply};
 use crate::opens::orphans::databases::remove_records;
 use crate::opens::tree_connects::TreeConnect;
 use crate::process::connection::{Claim, SmbdConnection};
@@ -223,17 +224,71 @@ impl Capture {
         let _ = self.opens.proposer.propose_all(grants.collect()).await;
     }
 
-    /// Commits the record of an open that was reclaimed just before this sidecar restarted. The replicated
-    /// image still has the cookie of the disconnect, whose file metadata the next change makes outdated.
-    pub(crate) async fn report_missed_record(&self, open: DurableFileId, record: OpenGlobal) {
-        // Meanwhile `smbd` may have stored a newer record, for example at another disconnect.
-        if let Some((local, in_order)) = self.opens.lock_open(open).await
-            && let Ok(layout) = self.opens.smbd.layout()
-            && let Ok(image) = OpenImage::decode(&local.description.image)
-            && image.open_global().seqnum <= record.seqnum
-        {
-            self.report_later(local, record.encode(layout), None, async {}, in_order);
+    /// After a restart of the sidecar, learns from Samba's `record` which process serves an open. Returns
+    /// that process, or `None` if the open is disconnected or not held by this node.
+    ///
+    /// Share-mode entries are matched to opens by the process in the image, which may predate the last
+    /// reclaim. So the image changes together with the process, and under the file's lock. Otherwise the open
+    /// would seem to have been purged.
+    pub(crate) async fn learn_process(&self, record: &OpenGlobal) -> Option<u32> {
+        let (id, process) = (record.open_persistent_id, process_of(record.holder())?);
+        let is_unknown = |local: &LocalOpen| local.process == Some(UNKNOWN_PROCESS);
+        if !is_unknown(self.opens.index().get(id)?) {
+            return Some(process);
         }
+        let (local, in_order) = self.opens.lock_open(id).await?;
+        if is_unknown(&local) {
+            let local = LocalOpen { process: Some(process), ..local };
+            self.opens.index().insert(local.clone());
+            if let Err(error) = self.note_found_record(local, record, in_order) {
+                warn!(durable_file_id = %id, error = %chain(&error), "the record of an open does not match its image");
+            }
+        }
+        Some(process)
+    }
+
+    /// Calls [`Self::learn_process`] for the opens of a file whose share modes are about to change, because
+    /// that request may come before the registrar has read the records.
+    pub(super) async fn learn_processes_of(
+        &self,
+        changing: SharedRecord,
+        connection: &mut SmbdConnection,
+    ) -> Result<(), Refused> {
+        let SharedRecord::ShareModes(_) = changing else { return Ok(()) };
+        let id_if_unknown = |local: &LocalOpen| {
+            (local.process == Some(UNKNOWN_PROCESS)).then_some(local.description.durable_file_id)
+        };
+        let unknown = Vec::from_iter(self.opens.index().sharing(changing).filter_map(id_if_unknown));
+        for id in unknown {
+            if let Some(record) = self.opens.stored_open(id, connection).await? {
+                self.opens.return_earlier_claims(std::slice::from_ref(&record)).await;
+                self.learn_process(&record).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Updates an open's image from the record that a restarted sidecar has found. Commits the record if the
+    /// image still has the cookie of a disconnect, whose file metadata the next change makes outdated.
+    fn note_found_record(
+        &self,
+        local: LocalOpen,
+        record: &OpenGlobal,
+        in_order: OwnedMutexGuard<()>,
+    ) -> Result<(), Refused> {
+        let layout = self.opens.smbd.layout()?;
+        let (image, value) = (OpenImage::of(&local.description, layout)?, record.encode(layout));
+        if record.allows_reconnect() || !image.open_global().allows_reconnect() {
+            return self.note_record(&local, &value);
+        }
+        // A newer image is from a later disconnect, whose record `smbd` has yet to store.
+        if image.open_global().seqnum > record.seqnum {
+            return Ok(());
+        }
+        // Report even after an error. The report then fails too, and ends the open's protection.
+        let noted = self.note_record(&local, &value);
+        self.report_later(local, value, None, async {}, in_order);
+        noted
     }
 
     /// Updates this node's image of an open, without a commit.

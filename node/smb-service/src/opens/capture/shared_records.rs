@@ -51,18 +51,6 @@ pub(crate) async fn shared_record_changed(
     let mut reply = Reply::Proceed;
     match record {
         SharedRecord::ShareModes(file) => {
-            // Share-mode entries are matched to opens by their process id. After a restart of this sidecar,
-            // an open's image may still name the process that served the open before its last reclaim. So
-            // first look up the current process of each such open.
-            let id_of = |local: &LocalOpen| {
-                (local.process == Some(UNKNOWN_PROCESS)).then_some(local.description.durable_file_id)
-            };
-            let unknown = Vec::from_iter(opens.index().sharing(record).filter_map(id_of));
-            for id in unknown {
-                let records = Vec::from_iter(opens.stored_open(id, connection).await?);
-                opens.return_earlier_claims(&records).await;
-                opens.learn_processes(records);
-            }
             if let Some(value) = value {
                 // Lock the file first, because that gives back an unused advance claim, and so makes the
                 // claimed open disconnected again. Otherwise `reply_to_store` would miss that open's lease:

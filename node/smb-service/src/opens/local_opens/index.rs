@@ -8,7 +8,6 @@ use samba::OpenImage;
 use samba::records::{ShareModeData, ShareModeEntry, ShareModes, SharedRecord};
 use statedb::{DurableFileId, FileKey, ImageDigest, LeaseId, LocksChange, OpenDescription, ShareName};
 
-use super::UNKNOWN_PROCESS;
 use crate::drop_one;
 
 /// An open of this node's SMB service.
@@ -109,13 +108,10 @@ impl OpenIndex {
         self.served.contains_key(&(process, share.clone()))
     }
 
-    /// Adds an open, replacing any existing entry with the same id. If the open's process is unknown, it gets
-    /// that of the entry, which may have been learnt while the caller was waiting for a commit.
-    pub(crate) fn insert(&mut self, mut open: LocalOpen) {
+    /// Adds an open, replacing any existing entry with the same id.
+    pub(crate) fn insert(&mut self, open: LocalOpen) {
         let id = open.description.durable_file_id;
-        if let Some(before) = self.remove(id).filter(|_| open.process == Some(UNKNOWN_PROCESS)) {
-            open.process = before.process;
-        }
+        self.remove(id);
         self.by_file.entry(open.description.file).or_default().insert(id);
         if let Some(lease) = open.description.lease_id() {
             self.by_lease.entry(lease).or_default().insert(id);
@@ -224,15 +220,6 @@ mod tests {
         opens.remove(DurableFileId(3));
         assert!(opens.of_process(7).is_empty());
         assert!(opens.serves(8, &data));
-    }
-
-    #[test]
-    fn a_change_that_began_before_the_process_was_learnt_does_not_forget_it() {
-        let mut opens = OpenIndex::default();
-        for process in [UNKNOWN_PROCESS, 7, UNKNOWN_PROCESS] {
-            opens.insert(LocalOpen::committed(fixtures::description(1), Some(process)));
-        }
-        assert_eq!(Vec::from_iter(opens.of_process(7)), [DurableFileId(1)]);
     }
 
     #[test]
