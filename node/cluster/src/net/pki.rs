@@ -175,6 +175,7 @@ impl Authority {
     ///
     /// Fails if the authority cannot be read, or the directory cannot be written.
     pub fn issue(&self, name: &CertificateName, valid_until: SystemTime) -> anyhow::Result<PathBuf> {
+        let _lock = self.lock()?;
         let key = KeyPair::generate_for(KEY_ALGORITHM)?;
         let certificate = self.sign(name, &key, valid_until.min(SystemTime::now())..valid_until)?;
         let dir = self.dir.join(name.to_string());
@@ -195,6 +196,7 @@ impl Authority {
     ///
     /// Fails if the authority cannot be read or written.
     pub fn certify(&self, name: &CertificateName, key: [u8; 65]) -> anyhow::Result<String> {
+        let _lock = self.lock()?;
         // Record `key` before signing. If this call then fails and the owner of the key retries, `holder`
         // recognises it as the same owner.
         self.note_newest_key(name, &key)?;
@@ -224,6 +226,18 @@ impl Authority {
     pub(super) fn credentials(&self) -> anyhow::Result<(CertificateDer<'static>, PrivateKeyDer<'static>)> {
         ensure!(self.has_key(), "a machine wants to join, but {} has no {CA_KEY_FILE}", self.dir.display());
         Ok((tls::read(&self.dir.join(CA_FILE))?.remove(0), tls::read(&self.dir.join(CA_KEY_FILE))?.remove(0)))
+    }
+
+    /// Excludes other writers until the result is dropped. The sidecar changes the records while
+    /// `holdfast pki` or a container's entry point does.
+    fn lock(&self) -> anyhow::Result<fs::File> {
+        let dir = fs::File::open(&self.dir).with_context(|| self.is_no_authority())?;
+        dir.lock().with_context(|| format!("cannot lock {}", self.dir.display()))?;
+        Ok(dir)
+    }
+
+    fn is_no_authority(&self) -> String {
+        format!("{} is not a certificate authority; `holdfast pki init` makes one", self.dir.display())
     }
 
     fn keys_file(&self, name: &CertificateName) -> PathBuf {
@@ -291,6 +305,7 @@ impl Authority {
             return fs::rename(&new.dir, &self.dir)
                 .with_context(|| format!("cannot create {}", self.dir.display()));
         }
+        let _lock = self.lock()?;
         let own = self.shared_files()?;
         let Some(own_key) = own.get(CA_KEY_FILE) else { return Ok(()) };
         ensure!(own_key == key, "another file server has another CA: remove the older one's directory");
@@ -344,6 +359,7 @@ impl Authority {
     /// rcgen derives the serial number from the key. So any copy of the CA can revoke the renewed
     /// certificate, even a copy restored from a backup that was made before this call.
     pub(crate) fn extend(&self, name: &CertificateName, serial: &[u8]) -> anyhow::Result<String> {
+        let _lock = self.lock()?;
         let [record, revoked] = [ISSUED_DIR, REVOKED_DIR].map(|dir| self.record(dir, name, serial));
         ensure!(!revoked.exists(), "this certificate of {name} is revoked");
         ensure!(record.exists(), "{} has not issued this certificate to {name}", self.dir.display());
@@ -391,6 +407,7 @@ impl Authority {
     /// Fails if one of the names never had a certificate; nothing is revoked then. It also fails if the
     /// authority cannot be read or written.
     pub fn revoke(&self, names: &[CertificateName]) -> anyhow::Result<()> {
+        let _lock = self.lock()?;
         // Collect into a set, because a name may be given twice.
         let mut certificates = BTreeSet::new();
         for name in names {
@@ -434,9 +451,7 @@ impl Authority {
         of: Option<&CertificateName>,
     ) -> anyhow::Result<Vec<(CertificateName, PathBuf)>> {
         let dir = self.dir.join(dir);
-        let files = fs::read_dir(&dir).with_context(|| {
-            format!("{} is not a certificate authority; `holdfast pki init` makes one", self.dir.display())
-        })?;
+        let files = fs::read_dir(&dir).with_context(|| self.is_no_authority())?;
         let mut certificates = Vec::new();
         for file in files {
             let path = file?.path();
@@ -680,6 +695,27 @@ mod tests {
             assert_eq!(to.newest_key(&name).unwrap(), newest);
         }
         old.merge(&other.shared_files().unwrap()).unwrap_err();
+    }
+
+    /// All containers issue a certificate with the same name, while their sidecars merge the records.
+    #[test]
+    fn a_merge_and_an_issue_at_the_same_time_lose_no_key() {
+        const ROUNDS: usize = 30;
+        let dir = tempfile::tempdir().unwrap();
+        let [own, other] = ["own", "other"].map(|name| Authority::at(&dir.path().join(name)));
+        let name = "operator-entry-point".parse().unwrap();
+        let issue = |authority: &Authority| authority.issue(&name, SystemTime::now() + DAY).unwrap();
+        for authority in [&own, &other] {
+            authority.init_from_seed(&[1; 32]).unwrap();
+        }
+        std::thread::scope(|scope| {
+            scope.spawn(|| (0..ROUNDS).for_each(|_| drop(issue(&own))));
+            for _ in 0..ROUNDS {
+                issue(&other);
+                own.merge(&other.shared_files().unwrap()).unwrap();
+            }
+        });
+        assert_eq!(own.keys_of(&name).unwrap().len(), 2 * ROUNDS);
     }
 
     #[test]
