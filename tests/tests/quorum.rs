@@ -198,6 +198,15 @@ async fn nodes_that_return_never_serve_beside_a_forced_node() {
     reclaim_at(&cluster, &client, 1, [&open, &second]).await;
 }
 
+/// A script switches the other nodes off and runs the command at once, while they still count as reachable.
+#[test(Samba, Long)]
+async fn a_node_can_be_forced_immediately_after_the_others_were_switched_off() {
+    let mut cluster = Cluster::start(separate()).await.unwrap();
+    cluster.kill(1).unwrap();
+    cluster.kill(2).unwrap();
+    cluster.run(0, &FORCE).await.unwrap();
+}
+
 /// The administrator mistakenly runs `holdfast quorum force` on two nodes, one after the other. The second of
 /// these nodes has lost its data directory, and is still recovering when it is forced.
 #[test(Samba, Long)]

@@ -18,6 +18,10 @@ use super::query::Query;
 /// than any service lease.
 const WAIT_MAX: Duration = Duration::from_secs(90);
 
+/// How long a quorum must stay reachable before the command is refused. Nodes that were just switched off
+/// count as a quorum until the leader lease expires, which by default takes at most 1 s.
+const NOTICE_TIME: Duration = Duration::from_secs(3);
+
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The conditions and consequences that the administrator must accept before forcing a node.
@@ -100,12 +104,17 @@ fn force(query: &Query, others_are_off: bool) -> anyhow::Result<()> {
 
 /// Sends the force request. A dry run is retried until the node knows whether the quorum is lost.
 async fn request_force(connection: &Connection, dry_run: bool) -> anyhow::Result<()> {
-    let deadline = Instant::now() + WAIT_MAX;
+    let began = Instant::now();
+    let retry_for = |code| match code {
+        Code::Unavailable => WAIT_MAX,
+        Code::FailedPrecondition => NOTICE_TIME,
+        _ => Duration::ZERO,
+    };
     loop {
         match connection.ops().force_quorum(ForceQuorumRequest { dry_run }).await {
             Ok(_) => return Ok(()),
-            Err(status) if dry_run && status.code() == Code::Unavailable && Instant::now() < deadline => {
-                sleep(POLL_INTERVAL).await;
+            Err(status) if dry_run && began.elapsed() < retry_for(status.code()) => {
+                sleep(POLL_INTERVAL).await
             }
             Err(status) => return Err(connection.failure(&status)),
         }
