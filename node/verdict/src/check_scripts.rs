@@ -6,6 +6,9 @@ pub const PREFIX: &str = "holdfast-check-";
 /// The kinds of files that a script holds.
 pub const KINDS: [&str; 6] = ["idle", "locked", "unflushed", "renamed", "twice", "delete-on-close"];
 
+/// The kind of the small files that a script copies meanwhile.
+pub const COPIES: &str = "copies";
+
 /// Whether some clients and versions of Samba lose a file of this kind in any reconnect.
 #[must_use]
 pub fn is_optional(kind: &str) -> bool {

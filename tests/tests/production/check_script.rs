@@ -83,7 +83,12 @@ async fn try_script(script: &str) {
 
     let node = trial.run(script, options).await;
     let drill = trial.pull_the_plug(node, "true").await;
-    assert!(trial.cluster.status(2).await.unwrap().nodes[1 - node].took_over_unix_ms.is_some());
+    let took_over_at = trial.cluster.status(2).await.unwrap().nodes[1 - node].took_over_unix_ms;
+    assert!(
+        took_over_at.is_some(),
+        "{drill}{}",
+        trial.cluster.run(2, &["failovers", "--output", "json"]).await.unwrap()
+    );
     let shown = &guide::steps("clients.md", "Check a failover")[2].output;
     assert!(trial.finish(&drill).await.contains("result: passed") && guide::shows(shown, &drill));
 

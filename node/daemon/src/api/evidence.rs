@@ -284,24 +284,32 @@ fn outage_began(failover: &pb::Failover) -> u64 {
     failover.steps.first().map_or(u64::MAX, |step| step.unix_ms)
 }
 
-/// Sets `took_over_unix_ms` for each of `nodes`. This is the last time at which the node took over another
-/// node's clients without losing a handle, apart from those that a check script may lose anywhere.
-fn fill_in_takeovers(nodes: &mut [pb::NodeStatus], failovers: &[pb::Failover], history: &ReplicatedHistory) {
-    let has_worked = |failover: &&pb::Failover| {
-        let of_scripts = |is_reclaimed: bool, is_meant: fn(&str) -> bool| {
-            let opens =
-                history.opens_in(failover.id).iter().filter(|open| open.margin_ms.is_some() == is_reclaimed);
-            let files = opens.filter_map(|open| check_scripts::parts(&open.subject.as_ref()?.path));
-            files.filter(|(_, kind)| is_meant(kind)).count() as u64
+/// Whether a failover has lost no handle, apart from those that a check script may lose anywhere. `opens` are
+/// those that the history lists for it.
+fn has_worked(failover: &pb::Failover, opens: &[pb::FailoverOpen]) -> bool {
+    let (mut scripts, mut excused) = (0, 0);
+    for open in opens {
+        let Some((_, kind)) = open.subject.as_ref().and_then(|it| check_scripts::parts(&it.path)) else {
+            continue;
         };
-        // On Linux, one file of each script waits until it expires.
-        let scripts = || of_scripts(true, |kind| kind == check_scripts::KINDS[0]);
-        let accounted =
-            || failover.reclaimed + failover.waiting + of_scripts(false, check_scripts::is_optional);
-        [failover.waiting, failover.lost, failover.refused, failover.not_durable] == [0; 4]
-            || (failover.waiting <= scripts() && accounted() == opens_of(failover))
-    };
-    for failover in failovers.iter().filter(has_worked) {
+        if open.margin_ms.is_some() {
+            scripts += u64::from(kind == check_scripts::KINDS[0]);
+        } else {
+            // A client does not ask for a handle that it was just opening or closing.
+            let is_abandoned = kind == check_scripts::COPIES && !open.is_lost;
+            excused += u64::from(is_abandoned || check_scripts::is_optional(kind));
+        }
+    }
+    // On Linux, one file of each script waits until it expires.
+    [failover.waiting, failover.lost, failover.refused, failover.not_durable] == [0; 4]
+        || (failover.waiting <= scripts
+            && failover.reclaimed + failover.waiting + excused == opens_of(failover))
+}
+
+/// Sets `took_over_unix_ms` for each of `nodes`. This is the last time at which the node took over another
+/// node's clients in a failover that [has worked](has_worked).
+fn fill_in_takeovers(nodes: &mut [pb::NodeStatus], failovers: &[pb::Failover], history: &ReplicatedHistory) {
+    for failover in failovers.iter().filter(|it| has_worked(it, history.opens_in(it.id))) {
         let from = failover.died.unwrap_or_default().node_id;
         for step in failover.steps.iter().filter(|step| step.kind() == pb::FailoverStepKind::LastReclaimed) {
             let to =
@@ -309,4 +317,18 @@ fn fill_in_takeovers(nodes: &mut [pb::NodeStatus], failovers: &[pb::Failover], h
             to.for_each(|to| to.took_over_unix_ms = to.took_over_unix_ms.max(Some(step.unix_ms)));
         }
     }
+}
+
+#[test]
+fn a_drill_counts_although_the_script_has_abandoned_a_copy() {
+    let open = |kind: &str, margin_ms| {
+        let path = format!("{}7/{kind}/file", check_scripts::PREFIX);
+        let subject = proto::pb::events::v1::Subject { path, ..<_>::default() };
+        pb::FailoverOpen { subject: Some(subject), margin_ms, ..<_>::default() }
+    };
+    let failover = pb::Failover { reclaimed: 1, refused: 1, lost: 1, expired: 1, ..<_>::default() };
+    let with_closed = |closed| has_worked(&failover, &[open("twice", None), closed, open("idle", Some(1))]);
+    assert!(with_closed(open("copies", None)));
+    assert!(!with_closed(pb::FailoverOpen { is_lost: true, ..open("copies", None) }));
+    assert!(!with_closed(open("locked", None)));
 }
