@@ -19,7 +19,7 @@ jobs:
       matrix:
         check: [release-check, search]
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests mount loop devices, create namespaces and cgroups, and boot systemd. The last two volumes keep
       # the test shares and the container engines' data off overlayfs.
       options: >-

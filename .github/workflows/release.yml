@@ -26,7 +26,7 @@ jobs:
           - { runner: ubuntu-24.04-arm, platform: linux-aarch64 }
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v5
       - run: |
@@ -50,7 +50,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # nightly.yml explains these options.
       options: >-
         --privileged --init --cgroupns host --volume /dev:/dev --volume /lib/modules:/lib/modules:ro
@@ -85,7 +85,7 @@ jobs:
     runs-on: ubuntu-24.04-arm
     timeout-minutes: 60
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5

@@ -216,7 +216,6 @@ pub fn command() -> clap::Command {
 
 /// Runs the command line of this process. `newest_version` is the newest cluster version that its sidecar
 /// supports.
-#[must_use]
 pub fn main(newest_version: ClusterVersion) -> ExitCode {
     let result = match Cli::from_arg_matches(&command().get_matches())
         .unwrap_or_else(|error| error.exit())

@@ -107,7 +107,7 @@ fn check(join: &Join, token: &Token, address: &str) -> anyhow::Result<anyhow::Re
             Err(anyhow!("--remote needs a cluster in which one Samba at a time serves a share"))
         }
         // The storage of a remote node differs by design, so it is not compared.
-        (_, Some(samba)) => preflight.run(&samba, Some(&preview).filter(|_| !remote), false),
+        (_, Some(samba)) => preflight.run(&samba, (!remote).then_some(&preview), false),
         (_, None) => Ok(()),
     })
 }

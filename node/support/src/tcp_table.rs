@@ -69,8 +69,8 @@ fn address(text: &str) -> Option<SocketAddr> {
         Ipv4Addr::from(group(0)?).into()
     } else {
         let mut octets = [0; 16];
-        for (number, octets) in octets.chunks_exact_mut(4).enumerate() {
-            octets.copy_from_slice(&group(number)?);
+        for (number, octets) in octets.as_chunks_mut().0.iter_mut().enumerate() {
+            *octets = group(number)?;
         }
         Ipv6Addr::from(octets).to_canonical()
     };

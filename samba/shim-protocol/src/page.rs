@@ -763,8 +763,8 @@ impl PageReader {
         let version = layout.in_use_version.load(Ordering::Acquire);
         let length = layout.in_use_len.load(Ordering::Relaxed) as usize;
         let words = layout.in_use_record.iter().take(length.div_ceil(8));
-        for (word, bytes) in words.zip(copy.chunks_exact_mut(8)) {
-            bytes.copy_from_slice(&word.load(Ordering::Relaxed).to_le_bytes());
+        for (word, bytes) in words.zip(copy.as_chunks_mut::<8>().0) {
+            *bytes = word.load(Ordering::Relaxed).to_le_bytes();
         }
         fence(Ordering::Acquire);
         let unchanged = version.is_multiple_of(2) && version == layout.in_use_version.load(Ordering::Relaxed);

@@ -50,8 +50,8 @@ const FILE_KEY_LEN: usize = 24;
 #[must_use]
 pub fn file_key(file: FileKey) -> [u8; FILE_KEY_LEN] {
     let mut key = [0; FILE_KEY_LEN];
-    for (part, number) in key.chunks_exact_mut(8).zip([file.device, file.inode, file.extid]) {
-        part.copy_from_slice(&number.to_le_bytes());
+    for (part, number) in key.as_chunks_mut().0.iter_mut().zip([file.device, file.inode, file.extid]) {
+        *part = number.to_le_bytes();
     }
     key
 }

@@ -462,7 +462,7 @@ impl Server {
         else {
             return;
         };
-        for watcher in rest.chunks_exact(WATCHER_LEN).take(u32::from_le_bytes(*count) as usize) {
+        for watcher in rest.as_chunks::<WATCHER_LEN>().0.iter().take(u32::from_le_bytes(*count) as usize) {
             let Some((id, instance)) = watcher.split_first_chunk() else { continue };
             let ServerId { pid, vnn, .. } = ServerId::from_bytes(*id);
             if vnn == self.members.pnn() {

@@ -76,7 +76,7 @@ pub(super) fn start() {
 /// Records in the shared table that this part of the file has an unsynced change.
 pub(super) fn note(file: FileId, part: Part) {
     let Some((slot, tag)) = slot_of(file, part) else { return };
-    let _ = slot.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |before| {
+    let _ = slot.try_update(Ordering::SeqCst, Ordering::SeqCst, |before| {
         let tag = if is_current(before) && tag_in(before) != tag { ALL_FILES } else { tag };
         // If the slot already holds the current time, store a time one microsecond later. Every change of the
         // file must alter the slot's value, because that is how `are_synced` notices that the file has
