@@ -393,12 +393,12 @@ impl Drop for Program {
 }
 
 /// Returns the path of the example program `tdb_calls`. Cargo builds it before running the tests, and puts it
-/// in a sibling of the directory that contains the test executable.
+/// in `target/<profile>/examples`.
 fn program_path() -> PathBuf {
     let test = std::env::current_exe().expect("path of this test");
-    let program = test.parent().and_then(Path::parent).expect("target directory").join("examples/tdb_calls");
-    assert!(program.exists(), "the example is built by `cargo test`, though not by `cargo test --test`");
-    program
+    let program =
+        test.ancestors().map(|directory| directory.join("examples/tdb_calls")).find(|it| it.exists());
+    program.expect("the example is built by `cargo test`, though not by `cargo test --test`")
 }
 
 fn nanos(duration: Duration) -> u64 {
