@@ -17,6 +17,9 @@ impl ClusterVersion {
     /// The oldest version that this release supports. Release 0.3.0 and earlier have used the lower numbers.
     pub const OLDEST: Self = Self(6);
 
+    /// The rules and commands of release 0.5.0.
+    pub const V7: Self = Self(7);
+
     /// The newest version that this release supports.
-    pub const NEWEST: Self = Self::OLDEST;
+    pub const NEWEST: Self = Self::V7;
 }
