@@ -44,7 +44,6 @@ mod rejection;
 mod remediation;
 mod remedy;
 mod reported;
-mod revocation;
 mod settings;
 mod share;
 pub mod share_mode;
@@ -101,14 +100,9 @@ pub use transition::{Loss, Transition, TransitionKind};
 
 use open_table::OpenTable;
 
-/// The number of Raft terms that a node skips if it cannot find a leader and may have lost log entries that
-/// it had acknowledged.
-///
-/// The skipped terms make a possible loss of committed entries visible in the log. A leader that lacks a
-/// committed entry can be elected only with the vote of a node that has lost entries. That node has skipped
-/// this many terms, so the new leader's term jumps by at least this number. A node that has forgotten only
-/// its votes skips far fewer terms.
-pub const TERMS_SKIPPED_AFTER_LOSS: u64 = 100_000;
+/// The number of Raft terms that a node of release 0.4.0 skips if it may have lost entries that it had
+/// acknowledged. The logs of that release must give the same state when they are replayed.
+const TERMS_SKIPPED_AFTER_LOSS: u64 = 100_000;
 
 /// The parts of the state that have changed since the last call of [`State::take_changes`]. Tasks use this to
 /// keep up with the state.
@@ -158,7 +152,6 @@ pub struct State {
     changes: Changes,
     events: Vec<Event>,
     transitions: Vec<Transition>,
-    revoked: BTreeSet<FileKey>,
 }
 
 impl PartialEq for State {
@@ -212,7 +205,6 @@ impl State {
             changes: Changes::default(),
             events: Vec::new(),
             transitions: Vec::new(),
-            revoked: BTreeSet::new(),
         }
     }
 
@@ -287,8 +279,8 @@ impl State {
     }
 
     /// Advances `applied` past a log entry that has no command, that is, a blank or a membership entry. Each
-    /// Raft term begins with a blank entry, so this is also where we detect a [jump in the
-    /// term](TERMS_SKIPPED_AFTER_LOSS), which means that committed entries may have been lost.
+    /// Raft term begins with a blank entry, so this is also where we detect the jump in the term by which
+    /// a node of release 0.4.0 says that committed entries may have been lost.
     ///
     /// # Panics
     ///
@@ -459,14 +451,7 @@ impl State {
 
     fn put_open(&mut self, open: Open) {
         self.changes.opens.insert(open.description.durable_file_id);
-        let caching = open.description.caching_after_reclaim();
-        let has_lease = open.description.oplock.lease().is_some();
-        let Some(Open { description: before, .. }) = self.opens.insert(open) else { return };
-        // Record any caching rights that the open has lost, unless its lease has disappeared altogether. That
-        // is not a revocation: it happens when the client closes the file, and never in a lease break.
-        if has_lease || before.oplock.lease().is_none() {
-            self.note_caching(before.file, before.caching_after_reclaim(), caching);
-        }
+        self.opens.insert(open);
     }
 
     fn set_open_state(&mut self, id: DurableFileId, state: OpenState) {

@@ -2,12 +2,10 @@
 //!
 //! - [`log`] holds the Raft log and the vote in a write-ahead log. Once it has acknowledged a write, that
 //!   write survives a crash of the process and a power failure.
-//! - [`tail`] keeps the newest changes of the log on tmpfs, so that unsynced changes survive a killed
-//!   process.
-//! - [`election`] stores a second copy of the vote, so that the node can send a vote before the vote is
-//!   synced to disk. It also stores the information that the node needs to vote safely after a crash.
+//! - [`election`] records whether the log may have lost votes or entries, and what reveals such a loss.
 //! - [`applied`] holds the checkpoint of the applied state, so that the log can be purged.
 //! - [`directory`] recognises the data directory of a release with other formats.
+//! - [`migration`] completes the data directory of release 0.4.0.
 //! - [`format`](mod@format) frames every stored value with a magic, a format version and a crc32.
 //!
 //! The stores know nothing of opens, or of the Raft implementation.
@@ -29,8 +27,8 @@ pub mod election;
 mod error;
 pub mod format;
 pub mod log;
+pub mod migration;
 mod slot_file;
-pub mod tail;
 
 pub use error::StoreError;
 

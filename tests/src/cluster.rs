@@ -23,6 +23,7 @@ macro_rules! until {
 mod clusterd;
 mod fence;
 mod membership;
+mod power;
 mod setup;
 
 use std::{
@@ -174,18 +175,18 @@ impl Release {
 pub struct Disks {
     /// Additional delay of each sync of the sidecars' files.
     pub sync_delay: Duration,
-    /// Whether the nodes have a `memory_dir`, which lets commits complete without waiting for the disks.
-    pub memory_dir: bool,
+    /// Whether each disk is a volume, so that [`Cluster::cut_power_of_site`] works. This needs root.
+    pub lose_power: bool,
 }
 
 impl Disks {
-    /// The default: no added delay, and a `memory_dir`.
-    pub const USUAL: Self = Self { sync_delay: Duration::ZERO, memory_dir: true };
+    /// The default: the disk of this machine, as it is.
+    pub const USUAL: Self = Self::slow(Duration::ZERO);
 
-    /// Disks with the given delay and no `memory_dir`, so that every commit waits for a sync.
+    /// Disks with the given delay.
     #[must_use]
-    pub fn awaited(sync_delay: Duration) -> Self {
-        Self { sync_delay, memory_dir: false }
+    pub const fn slow(sync_delay: Duration) -> Self {
+        Self { sync_delay, lose_power: false }
     }
 }
 
@@ -419,7 +420,7 @@ pub struct Cluster {
     authority: Authority,
     /// The data, run directories and logs of the sidecars.
     _dir: TempDir,
-    /// Contains each node's `memory_dir`, which holds its newest log entries.
+    /// Contains each node's `memory_dir`.
     memory: TempDir,
 }
 
@@ -452,6 +453,8 @@ struct Node {
     /// Whether the node's machine is powered off. Such a machine is disconnected from the network, and the
     /// process through which it accesses the cluster file system is dead.
     is_off: bool,
+    /// The volume with the node's data directories. It is last, so that it outlives the processes.
+    disk: Option<Volume>,
 }
 
 /// The addresses of a cluster's processes.
@@ -1039,17 +1042,6 @@ impl Cluster {
         self.lose_page_cache_of(|_| true)
     }
 
-    /// Kills a node, and empties its `memory_dir`, so that it may have lost entries that it has acknowledged.
-    pub fn crash(&mut self, node: usize) -> Result<()> {
-        self.kill(node)?;
-        Ok(fs::remove_dir_all(self.memory.path().join(format!("node{node}")))?)
-    }
-
-    /// Empties every node's `memory_dir`. Kill all nodes before calling this.
-    pub fn lose_memory_dirs(&self) -> Result<()> {
-        Ok(fs::read_dir(self.memory.path())?.try_for_each(|dir| fs::remove_dir_all(dir?.path()))?)
-    }
-
     /// Like [`Self::lose_page_cache`], for the volumes of some shares.
     pub fn lose_page_cache_of(&self, is_lost: impl Fn(&str) -> bool) -> Result<()> {
         assert!(!self.volumes.is_empty(), "this cluster was started without volumes");
@@ -1512,9 +1504,7 @@ impl Node {
             dir.join("hooks").display(),
             options.log,
         );
-        if options.disks.memory_dir {
-            config += &format!("memory_dir = \"{}\"\n", memory.join(&name).display());
-        }
+        config += &format!("memory_dir = \"{}\"\n", memory.join(&name).display());
         config += &format!("tls = {:?}\n", dir.join("tls"));
         if let (Some(smbd), Some(site)) = (&smbd, site) {
             config += &format!(
@@ -1560,6 +1550,12 @@ impl Node {
             clusterd,
             is_paused: false,
             is_off: false,
+            disk: options
+                .disks
+                .lose_power
+                .then(|| power::mount_disk(&dir))
+                .transpose()
+                .map_err(prepare(&dir))?,
             is_member: !options.protected,
         })
     }

@@ -15,10 +15,8 @@ use crate::prelude::*;
 /// The size of each disk, in MiB. The files of a new node and the entries of these tests need less.
 const DISK_MEBIBYTES: u32 = 128;
 
-/// How long clients open files before the disks are filled. Once all nodes have been up for two seconds, they
-/// acknowledge a log entry as soon as it is in `memory_dir`, before it is synced to disk. This duration is
-/// long enough for them to reach that state.
-const OPEN_FOR: Duration = Duration::from_secs(4);
+/// How long clients open files before the disks are filled.
+const OPEN_FOR: Duration = Duration::from_secs(2);
 
 /// How many reclaims are in progress at the same time.
 const AT_ONCE: usize = 64;
@@ -45,13 +43,14 @@ async fn reclaim(server: &SmbServer, granted: Vec<OpenDescription>) {
     reclaims.await;
 }
 
-async fn fill_all_disks(options: ClusterOptions) {
-    let (mut cluster, disks) = start_on_small_disks(options, DISK_MEBIBYTES).await;
+#[test(Mounts, Ci)]
+async fn a_cluster_with_full_disks_loses_nothing_and_recovers_when_there_is_space() {
+    let (mut cluster, disks) = start_on_small_disks(without_samba(), DISK_MEBIBYTES).await;
     let servers = time::timeout(wait::LIMIT, cluster.attach_servers()).await.expect("in time").unwrap();
 
     let opening = servers.iter().enumerate().map(|(node, server)| open_until_refused(server, node));
     let filling = async {
-        wait::let_pass("the time until entries are acknowledged early", OPEN_FOR).await;
+        wait::let_pass("the time in which clients open files", OPEN_FOR).await;
         disks.iter().for_each(|disk| disk.fill().unwrap());
     };
     let (granted, ()) = tokio::join!(join_all(opening), filling);
@@ -73,14 +72,6 @@ async fn fill_all_disks(options: ClusterOptions) {
 
     let client = SimulatedClient::new("new");
     wait::until!(client.open(&servers[0], "file").await, "a new open");
-}
-
-#[test(Mounts, Ci)]
-async fn a_cluster_with_full_disks_loses_nothing_and_recovers_when_there_is_space() {
-    // Test both with and without a `memory_dir`. With one, the newest entries may exist only in memory.
-    for disks in [Disks::awaited(Duration::ZERO), Disks::USUAL] {
-        fill_all_disks(ClusterOptions { disks, ..without_samba() }).await;
-    }
 }
 
 /// A full thin-provisioned disk accepts a write, but fails the sync. The log entry stays in the page cache,

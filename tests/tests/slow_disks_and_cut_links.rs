@@ -32,7 +32,7 @@ async fn assert_grants(server: &SmbServer, share: &str) {
 
 #[test(Long, Alone)]
 async fn a_new_leader_is_elected_on_slow_disks_and_no_server_self_fences() {
-    let disks = Disks::awaited(Duration::from_millis(100));
+    let disks = Disks::slow(Duration::from_millis(100));
     let options = ClusterOptions { disks, ..without_samba().fast() };
     let (mut cluster, servers) = start(options).await;
     let leader = cluster.leader().await.unwrap();

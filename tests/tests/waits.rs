@@ -7,7 +7,7 @@ use node::cluster::config::Profile;
 use crate::prelude::*;
 
 async fn start(sync_delay: Duration) -> EverydayBenchmark {
-    let disks = Disks { sync_delay, ..Disks::USUAL };
+    let disks = Disks::slow(sync_delay);
     EverydayBenchmark::start(PROGRAM.into(), &samba(), disks, Profile::Default, Duration::ZERO, None)
         .await
         .unwrap()
@@ -31,12 +31,8 @@ async fn everyday_work_waits_for_a_fixed_number_of_syncs() {
             (Workload::Read, [0, 0, 0, 0]),
         ] {
             let costs = benchmark.run(workload, 1, 1, 1).await.unwrap();
-            for (Cost { syncs, commits, .. }, least) in costs.into_iter().zip(expected.map(f64::from)) {
-                // With a node down, a commit waits for the sync of the log that is under way, and for its
-                // own.
-                let most = least + f64::from(nodes_down) * 2.0 * commits;
-                assert!((least..=most).contains(&syncs), "{workload}, nodes down: {nodes_down}: {syncs}");
-            }
+            let syncs = costs.map(|Cost { syncs, .. }| syncs);
+            assert_eq!(syncs, expected.map(f64::from), "{workload}, nodes down: {nodes_down}");
         }
     }
 }

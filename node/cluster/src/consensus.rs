@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use statedb::{Command, FileKey, LogId, NodeId, State};
+use statedb::{Command, LogId, NodeId, State};
 use tokio::sync::{broadcast, watch};
 
 use crate::events::Subscription;
@@ -55,12 +55,6 @@ pub trait Consensus: Debug + Send + Sync {
         command: &'a (dyn Fn() -> Command + Sync),
         is_definite: fn(&Answer) -> bool,
     ) -> BoxFuture<'a, Answer>;
-    /// Waits until a quorum has synced the entry at `index`. Returns false if this node is shutting down.
-    fn synced_through(&self, index: u64) -> BoxFuture<'_, bool>;
-    /// Waits until a quorum has synced those log entries that revoke a client's caching of `file`. Only
-    /// entries up to `decided` are considered. If `file` is `None`, waits for the revocations of all files.
-    /// Returns false if this node is shutting down.
-    fn revocations_synced(&self, decided: LogId, file: Option<FileKey>) -> BoxFuture<'_, bool>;
     /// Records how long a request of the SMB service has taken.
     fn note_commit(&self, took: Duration);
     /// The newest committed membership that this node knows.
@@ -142,14 +136,6 @@ impl Consensus for RaftNode {
         is_definite: fn(&Answer) -> bool,
     ) -> BoxFuture<'a, Answer> {
         Box::pin(self.proposals.propose_until(command, move |answer| Some(answer).filter(is_definite)))
-    }
-
-    fn synced_through(&self, index: u64) -> BoxFuture<'_, bool> {
-        Box::pin(self.revocations.synced_through(index))
-    }
-
-    fn revocations_synced(&self, decided: LogId, file: Option<FileKey>) -> BoxFuture<'_, bool> {
-        Box::pin(self.revocations.synced(decided, file))
     }
 
     fn note_commit(&self, took: Duration) {

@@ -284,27 +284,6 @@ impl DownDeclarations {
 
     /// Declares unreachable nodes down. Never returns.
     pub async fn run(self) {
-        tokio::join!(self.declare_overdue_nodes(), self.mark_absences());
-    }
-
-    /// Commits a barrier whenever a node becomes unreachable. If its machine has crashed, the barrier later
-    /// proves that it has lost nothing that the others lack, so that it can vote without hearing from all.
-    async fn mark_absences(&self) {
-        let mut marked = Vec::new();
-        loop {
-            self.leadership.until_elected().await;
-            sleep(self.timeouts.now().heartbeat_interval()).await;
-            let absent = self.liveness.peers().into_iter().filter(|peer| !peer.is_reachable);
-            let absent = Vec::from_iter(absent.map(|peer| peer.node));
-            if absent.iter().all(|node| marked.contains(node))
-                || (self.liveness.has_quorum() && self.proposals.as_leader(Command::Barrier).await.is_ok())
-            {
-                marked = absent;
-            }
-        }
-    }
-
-    async fn declare_overdue_nodes(&self) {
         loop {
             self.leadership.until_elected().await;
             sleep(self.timeouts.now().heartbeat_interval() / CHECKS_PER_HEARTBEAT).await;

@@ -160,8 +160,6 @@ pub struct PeerStatus {
     pub is_recovering: bool,
     /// Whether the peer's sidecar is being stopped, according to its last heartbeat.
     pub is_leaving: bool,
-    /// Whether the peer's last heartbeat reported that only some of the cluster's nodes currently vote.
-    pub has_fewer_voters: bool,
     /// Whether the peer's last heartbeat reported that its test commit (canary) or a sync of its log is
     /// overdue.
     pub is_stalled: bool,
@@ -485,7 +483,6 @@ impl Liveness {
             lacks_space: peer.state.lacks_space,
             is_recovering: peer.state.is_recovering,
             is_leaving: peer.state.is_leaving,
-            has_fewer_voters: peer.state.has_fewer_voters,
             is_stalled: peer.state.commit_is_stalled || peer.state.sync_is_stalled,
             silent_for: peer.heard_at.map(|heard_at| now.since(heard_at)),
             sync: Duration::from_micros(peer.state.sync_us),

@@ -7,11 +7,9 @@
 pub(crate) use support::os::unix_ms;
 
 #[cfg(not(test))]
-pub(crate) use self::real::{LogStore, StdTcpStream, TcpStream, boot_id, spawn_blocking, spawn_thread};
+pub(crate) use self::real::{LogStore, StdTcpStream, TcpStream, spawn_blocking, spawn_thread};
 #[cfg(test)]
-pub(crate) use crate::simulation::os::{
-    LogStore, StdTcpStream, TcpStream, boot_id, spawn_blocking, spawn_thread,
-};
+pub(crate) use crate::simulation::os::{LogStore, StdTcpStream, TcpStream, spawn_blocking, spawn_thread};
 
 /// Runs blocking work like [`support::os::run_blocking`], but uses this module's `spawn_blocking`, which
 /// tests replace with a simulation.
@@ -28,16 +26,6 @@ pub(crate) mod real {
     pub(crate) use tokio::net::TcpStream;
     use tokio::runtime::{Builder, Handle};
     pub(crate) use tokio::task::spawn_blocking;
-
-    /// The file with a random id that changes with every boot of the machine.
-    const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-
-    /// The id of the current boot of the machine.
-    pub(crate) fn boot_id() -> io::Result<u128> {
-        let text = std::fs::read_to_string(BOOT_ID)?;
-        let digits = text.trim().replace('-', "");
-        u128::from_str_radix(&digits, 16).map_err(|error| io::Error::other(format!("{BOOT_ID}: {error}")))
-    }
 
     /// Runs a future on a new thread with its own tokio runtime. The thread first calls `prepare`.
     pub(crate) fn spawn_thread(

@@ -114,37 +114,15 @@ impl Proposer {
             let applied = self.consensus.read(State::applied).unwrap_or_default();
             return Ok((applied, Outcome::Rejected(Rejection::DiskFull)));
         }
-        let file = self.consensus.read(|state| state.only_file_of(&request));
-        let must_be_synced = self.consensus.read(|state| must_outlive_power_failure(state, &request));
         // Count this request if we are running inside `count_commits`. Otherwise there is no counter, and
         // `try_with` fails harmlessly.
         let _ = COMMITS.try_with(Counter::inc);
         self.authenticator.tag_opens(&mut request);
         let outstanding = Outstanding { proposer: self, sequence: self.sequences.lock().begin() };
-        let decided = tokio::select! {
-            response = self.ask_until_answered(outstanding.sequence, &request) => response?,
-            () = self.ended.cancelled() => return Err(RequestError::Ended),
-        };
-        drop(outstanding);
-        if must_be_synced {
-            self.wait_for_disks(self.consensus.synced_through(decided.0.index)).await?;
+        tokio::select! {
+            response = self.ask_until_answered(outstanding.sequence, &request) => response,
+            () = self.ended.cancelled() => Err(RequestError::Ended),
         }
-        self.wait_for_disks(self.consensus.revocations_synced(decided.0, file)).await?;
-        Ok(decided)
-    }
-
-    /// Like [`Self::propose`], but also waits until a quorum has synced the request's log entry. Use this
-    /// method if the request revokes a client's right to cache a file, but looks like an ordinary request.
-    /// For example, closing an open that its client may still reclaim uses the same `Request::Close` as a
-    /// client's CLOSE.
-    ///
-    /// # Errors
-    ///
-    /// Fails in the same cases as [`Self::propose`].
-    pub async fn propose_synced(&self, request: Request) -> Result<Decided, RequestError> {
-        let decided = self.propose(request).await?;
-        self.wait_for_disks(self.consensus.synced_through(decided.0.index)).await?;
-        Ok(decided)
     }
 
     /// Makes several requests, some of them at the same time. Returns the decisions in the same order.
@@ -156,16 +134,6 @@ impl Proposer {
     pub async fn propose_all(&self, requests: Vec<Request>) -> Result<Vec<Decided>, RequestError> {
         let decided = stream::iter(requests).map(|request| self.propose(request));
         decided.buffered(AT_ONCE_MAX).try_collect().await
-    }
-
-    /// Awaits `synced`, but gives up if the incarnation ends first. `synced` must resolve to true once a
-    /// quorum has synced the log entries, or to false if this process is shutting down.
-    async fn wait_for_disks(&self, synced: impl Future<Output = bool>) -> Result<(), RequestError> {
-        tokio::select! {
-            biased;
-            is_synced = synced => is_synced.then_some(()).ok_or(RequestError::ShuttingDown),
-            () = self.ended.cancelled() => Err(RequestError::Ended),
-        }
     }
 
     /// Retries a request with the same sequence until it has a response.
@@ -193,21 +161,6 @@ impl Proposer {
             Err(ProposeError::Refused { reason }) => Err(RequestError::Refused { reason }),
             Err(_) => Err(RequestError::ShuttingDown),
         }
-    }
-}
-
-/// Whether the response to `request` must wait until the request's log entry is synced to disk. This is
-/// needed for requests that must survive a power failure of all nodes.
-fn must_outlive_power_failure(state: &State, request: &Request) -> bool {
-    match request {
-        // A request that marks opens as dirty must survive a power failure. Otherwise a client could reclaim
-        // an open although its unsynced changes to the file are gone. Opens with `relaxed` durability are
-        // exempt: whenever the log may have lost entries, all such opens are treated as dirty anyway.
-        Request::FileChanging(report) => report.is_dirty && !state.are_relaxed(&report.opens),
-        // `KeepFile` cancels a pending deletion. If the request were lost, a file that a client has saved
-        // would be deleted.
-        Request::KeepFile(_) => true,
-        _ => false,
     }
 }
 

@@ -1,7 +1,7 @@
 //! Raft between the sidecars. Only this module names openraft.
 //!
 //! ```text
-//!  propose ──► leader ──► openraft ──► log_storage ──► statedb::store::log      (see `acknowledge`)
+//!  propose ──► leader ──► openraft ──► log_storage ──► statedb::store::log
 //!                │            └──────► state_machine ─► State ─► statedb::store::applied   (may lag)
 //!  peers ◄─ network ─ peer streams and gRPC ─ stream_server, server ◄─ peers
 //! ```
@@ -12,11 +12,11 @@
 //!
 //! | responsibility | types |
 //! |---|---|
-//! | committing commands | `Proposals`, `Revocations` |
+//! | committing commands | `Proposals` |
 //! | serving peers | [`RaftService`], [`StreamServer`], `Snapshots`, `MessageChecks` |
-//! | leading | `Leadership`, [`HandOver`], [`SettingsChanges`] |
+//! | leading | `Elections`, `Leadership`, [`HandOver`], [`SettingsChanges`] |
 //! | knowing and changing the nodes | [`MembershipChanges`], `Discovery`, `Formation`, [`ForcedQuorum`] |
-//! | recovering lost data | `Recoverer`, `Confirmations`, `Elections`, `Starts`, `EarlyAcknowledgement` |
+//! | recovering lost data | `Recoverer`, `Confirmations`, `Starts` |
 //! | managing disk space | `Purger`, `DiskSpace` |
 //! | detecting faults | [`Canaries`], [`Health`] |
 //!
@@ -24,17 +24,15 @@
 //!
 //! - *Commit before response*: a command is answered only after its log entry has been applied, either on
 //!   this node or on the leader.
+//! - A node syncs a vote before it sends it, and an entry before it acknowledges it (`log_storage.rs`).
 //! - `purged ≤ applied on disk ≤ applied ≤ committed`.
 //! - A restarted node votes only after every leader lease from before its restart has expired (`voting.rs`).
 //! - A node that may have lost votes or entries neither votes nor acknowledges entries until it is
 //!   rebuilt from the others (`recovery.rs`).
-//! - After a log entry has revoked a client's right to cache a file (an oplock or lease break), requests
-//!   about that file get no response until a power failure can no longer undo the entry (`revocations.rs`).
 //! - Cluster time never runs faster than a leader's monotonic clock, and stands still while no client can be
 //!   served (`clock.rs`).
 
 // The adapters for openraft, and the components that the parts below share.
-mod acknowledge;
 mod activity;
 mod base;
 mod bounds;
@@ -67,6 +65,7 @@ pub mod backup;
 mod canary;
 mod discovery;
 mod disk_space;
+mod elections;
 mod forced_quorum;
 pub(crate) mod hand_over;
 mod health;
@@ -75,7 +74,6 @@ mod presences;
 pub(crate) mod propose;
 mod purge;
 mod recovery;
-mod revocations;
 mod settings_changes;
 mod snapshot;
 mod stream_server;
@@ -107,8 +105,9 @@ pub use self::start_error::StartError;
 pub use self::state_machine::{AppliedEntry, AppliedState, Observer, StateChange};
 pub use self::store::Store;
 pub use self::stream_server::StreamServer;
+pub use self::sync_time::slow_disk_advice;
 #[cfg(test)]
-pub(crate) use self::tests::copy_dir;
+pub(crate) use self::tests::{copy_dir, keep_election_file};
 pub use self::voting::RecoveryStatus;
 pub use self::watched::RaftStatus;
 

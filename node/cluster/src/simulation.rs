@@ -14,8 +14,7 @@
 //! simulated millisecond, the simulator checks that:
 //!
 //! - the cluster has not lost any open that it granted, nor any acknowledged change to the lease or the locks
-//!   of such an open. If most machines have lost power, this check covers only persistent opens and the opens
-//!   that a quorum had synced;
+//!   of such an open. This holds through a power failure of all machines;
 //! - a client never succeeds in reclaiming an open that has a stale cache or unsynced writes. This must hold
 //!   even if the cluster has lost log entries;
 //! - an open stays with the SMB server that granted it for as long as that server has a service lease, also
@@ -26,8 +25,7 @@
 //! refuses to start is given an empty directory.
 //!
 //! At the end of a run, the faults stop, and links and disks are repaired. Within 30 s, all nodes must serve
-//! again with the same state, and every client must have its open back. Recovery may take a minute longer if
-//! the run included both a lost disk and a power failure.
+//! again with the same state, and every client must have its open back.
 //!
 //! # Gray faults and membership changes
 //!
@@ -53,10 +51,10 @@
 //! # What is left out
 //!
 //! - Losing a second disk in the same run, because the cluster could then lose the data of a whole quorum.
-//! - Restoring an old copy of a data directory in a situation where the peers cannot detect it. A running
+//! - Restoring a snapshot of a whole disk in a situation where the peers cannot detect it. A running
 //!   peer can detect the copy only if it knows that the node was started again after the copy was made
 //!   (`docs/operating/limits.md`).
-//! - Errors while a node writes its Raft vote or its stored state. The data directories consist of real
+//! - Errors while a node writes its start number or its stored state. The data directories consist of real
 //!   files, and a simulated full or failing disk affects only the Raft log.
 //! - A log file that has lost synced entries at its end. If the leader fails as well, no node can detect that
 //!   loss (`docs/operating/limits.md`), and the random faults can kill the leader at any time.
@@ -93,7 +91,7 @@ fn a_cluster_goes_on_under_a_gray_fault_and_a_node_may_fail_whenever_status_says
 }
 
 #[test]
-fn an_election_on_slow_disks_waits_for_no_vote_and_fences_no_node() {
+fn an_election_on_slow_disks_ends_and_fences_no_node() {
     assert_all_pass(vec![SLOW_ELECTION_SEED]);
 }
 

@@ -86,8 +86,7 @@ pub struct NodeConfig {
     pub listen: Option<SocketAddr>,
     /// The directory for the Raft log and the stored state.
     pub data_dir: PathBuf,
-    /// A tmpfs directory for the newest log entries. If it is set, clients rarely wait for the disk.
-    /// Otherwise each new durable handle waits until a quorum has synced its log entry.
+    /// A tmpfs directory for the note that the watchdog runs. By default, that note is in `data_dir`.
     pub memory_dir: Option<PathBuf>,
     /// The directory with the certificates of this node. See [`cluster::net::tls`].
     #[serde(default = "default_tls")]

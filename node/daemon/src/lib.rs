@@ -349,11 +349,14 @@ async fn start_parts(
         ..service::Context::new(replica, lease, history, config.node.hooks_dir.clone(), &config.node.data_dir)
     };
     let smb_service = Arc::new(OnceLock::new());
+    let memory_dir = config.node.memory_dir.as_ref().unwrap_or(&config.node.data_dir);
+    // A full tmpfs must not keep the sidecar from starting. The watchdog works without its note.
+    _ = std::fs::create_dir_all(memory_dir);
     Ok(Parts {
         storage: Storage::new(
             config.storage.clone(),
             &config.node.data_dir,
-            config.node.memory_dir.as_ref().unwrap_or(&config.node.data_dir),
+            memory_dir,
             storage_context::new(&smbd, &smb_service),
         ),
         smbd,

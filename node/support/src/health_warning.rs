@@ -58,6 +58,7 @@ topics! {
     Clock "clock" Warning;
     DiskFull "disk-full" Refutes[Quorum];
     Disk "disk" Warning;
+    SlowLog "slow-log" Note;
     CpuLimit "cpu-limit" Warning;
     Starved "starved" Warning;
     Slow "slow" Warning;

@@ -1,8 +1,8 @@
 //! How opens are closed or disconnected, for whatever reason.
 
 use crate::state::{
-    CloseReason, DurableFileId, EventKind, LeaseState, Loss, Open, OpenDescription, OpenState, Outcome,
-    Owner, Rejection, State, Subject, Timestamp, Transition, TransitionKind,
+    CloseReason, DurableFileId, EventKind, Open, OpenDescription, OpenState, Outcome, Owner, Rejection,
+    State, Subject, Timestamp, Transition, TransitionKind,
 };
 
 impl State {
@@ -84,15 +84,6 @@ impl State {
         }
         let loss = self.loss_of(&open);
         self.transitions.push(Transition::of(&open, TransitionKind::Closed { reason, loss }));
-        // Record that the client has lost its right to cache the file. Skip this if a connected client has
-        // closed the open itself, because that client will never try to reclaim the open.
-        if reason.is_some() || !matches!(loss, Loss::Nothing | Loss::Drain(_)) {
-            self.note_caching(
-                open.description.file,
-                open.description.caching_after_reclaim(),
-                LeaseState::NONE,
-            );
-        }
         if let Some(reason) = reason {
             // Address the event to the SMB server that held the open, but only if that server is still up.
             // The current command may just have declared it down.
@@ -116,11 +107,6 @@ impl State {
         if !open.description.outlives_its_connection() {
             let open = open.clone();
             self.delete_for(&open);
-            self.note_caching(
-                open.description.file,
-                open.description.caching_after_reclaim(),
-                LeaseState::NONE,
-            );
             self.close_open(id, None);
             return None;
         }
@@ -165,13 +151,7 @@ impl State {
 
     /// Changes the description of an open. `edit` must not change an indexed field: the id, share or file.
     pub(super) fn edit_open(&mut self, id: DurableFileId, edit: impl FnOnce(&mut OpenDescription)) {
-        let caching = self.opens.edit(id, |description| {
-            let before = description.caching_after_reclaim();
-            edit(description);
-            (description.file, before, description.caching_after_reclaim())
-        });
-        if let Some((file, before, after)) = caching {
-            self.note_caching(file, before, after);
+        if self.opens.edit(id, edit).is_some() {
             self.changes.opens.insert(id);
         }
     }

@@ -207,12 +207,6 @@ impl OpenDescription {
         self.durability == Durability::Persistent && self.image.is_empty() && self.granted_access.0 == 0
     }
 
-    /// Whether the cluster must preserve the open even if all nodes go down at once.
-    #[must_use]
-    pub fn must_be_on_disk(&self) -> bool {
-        self.durability == Durability::Persistent && !self.is_only_listed()
-    }
-
     /// Whether the protocol preserves the open when its connection is lost (MS-SMB2 3.3.7.1). A durable open
     /// is not preserved during an oplock or lease break, because its client can no longer acknowledge the
     /// break. Even if this returns true, `State::disconnect_open` may close the open because it is dirty or

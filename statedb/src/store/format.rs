@@ -37,11 +37,11 @@ pub enum Kind {
     AppliedRecord = 2,
     /// The meta record of the applied state: the log position, and the number and digest of its records.
     AppliedMeta = 3,
-    /// The newest vote of a node.
+    /// The newest vote of a node of release 0.4.0 (see `migration`).
     Vote = 5,
     /// The data that a node stores for elections, other than its vote.
     Election = 6,
-    /// A change to the Raft log, as stored in the copy of recent changes on tmpfs (see `tail`).
+    /// A change to the Raft log, as release 0.4.0 kept it on tmpfs (see `migration`).
     TailChange = 7,
 }
 
@@ -53,25 +53,15 @@ pub enum Kind {
 /// If the payload is longer than 4 GiB. The size limits of stored values rule that out.
 #[must_use]
 pub fn seal(kind: Kind, context: &[u8], payload: &[u8]) -> Vec<u8> {
-    let mut framed = Vec::new();
-    append_sealed(&mut framed, kind, context, &[payload]);
+    let len = u32::try_from(payload.len()).expect("stored values are limited to far less than 4 GiB");
+    let mut framed = Vec::with_capacity(HEADER_LEN + payload.len());
+    framed.extend_from_slice(&MAGIC);
+    framed.extend_from_slice(&[kind as u8, FORMAT_VERSION]);
+    framed.extend_from_slice(&len.to_le_bytes());
+    let checksum = checksum(&framed, context, payload);
+    framed.extend_from_slice(&checksum.to_le_bytes());
+    framed.extend_from_slice(payload);
     framed
-}
-
-/// Like [`seal`], but appends the frame to `frames`, and takes the payload in several `parts`.
-pub(super) fn append_sealed(frames: &mut Vec<u8>, kind: Kind, context: &[u8], parts: &[&[u8]]) {
-    let len: usize = parts.iter().map(|part| part.len()).sum();
-    frames.reserve(HEADER_LEN + len);
-    let len = u32::try_from(len).expect("stored values are limited to far less than 4 GiB");
-    let begin = frames.len();
-    frames.extend_from_slice(&MAGIC);
-    frames.extend_from_slice(&[kind as u8, FORMAT_VERSION]);
-    frames.extend_from_slice(&len.to_le_bytes());
-    frames.resize(begin + HEADER_LEN, 0);
-    parts.iter().for_each(|part| frames.extend_from_slice(part));
-    let (header, payload) = frames[begin..].split_at_mut(HEADER_LEN);
-    let checksum = checksum(&header[..CHECKSUM_OFFSET], context, payload);
-    header[CHECKSUM_OFFSET..].copy_from_slice(&checksum.to_le_bytes());
 }
 
 /// Checks a frame, and returns its payload.

@@ -9,8 +9,7 @@
 //!
 //! An append encodes the entries into memory and returns at once. The entries can be read from then on. At
 //! most one sync is in progress at a time, and everything that is appended during that sync goes into the
-//! next one. If no caller is waiting for the next sync, it is delayed by [`SYNC_PAUSE`], so that it covers
-//! more entries. Callbacks run on the sync thread after their sync has ended, and must not block.
+//! next one. Callbacks run on the sync thread after their sync has ended, and must not block.
 //!
 //! # A full disk
 //!
@@ -40,7 +39,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use raft_log::api::raft_log_writer::RaftLogWriter;
@@ -81,10 +80,6 @@ const CACHE_ITEMS_MAX: usize = CACHE_SIZE_MAX / 64;
 
 /// The size of the buffer for reading a chunk file at startup. One buffer is allocated for each chunk.
 const READ_BUFFER_SIZE: usize = 1024 * 1024;
-
-/// The pause between two syncs if no caller waits for them. It limits a busy log to a hundred syncs a second,
-/// however many entries are appended.
-pub const SYNC_PAUSE: Duration = Duration::from_millis(10);
 
 /// The longest payload of one entry. Longer ones are refused when they are appended.
 pub const PAYLOAD_LEN_MAX: usize = 4 * 1024 * 1024;
@@ -142,17 +137,6 @@ struct Shared {
     dir: PathBuf,
     wal: WalConfig,
     inner: Mutex<Inner>,
-    /// Wakes the sync thread from its pause between syncs, when the next sync has to begin at once.
-    hurried: Condvar,
-}
-
-/// How soon a write needs its sync to begin.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Hurry {
-    /// As soon as the sync in progress has ended.
-    Now,
-    /// [`SYNC_PAUSE`] after the sync in progress has ended.
-    AfterPause,
 }
 
 #[derive(Default)]
@@ -167,8 +151,6 @@ struct Inner {
     syncing: bool,
     /// The callbacks for the next sync.
     waiting: Vec<OnSynced>,
-    /// Whether a caller is waiting for the next sync, which must then begin without a pause.
-    is_awaited: bool,
     /// The error of the first failed write. Once it is set, the store refuses all further writes.
     failure: Option<StoreError>,
 }
@@ -200,7 +182,7 @@ impl LogStore {
         check_version(dir, &mut raft_log)?;
         check_first_entry(dir, &raft_log)?;
         let inner = Mutex::new(Inner { raft_log: Some(raft_log), ..Inner::default() });
-        let shared = Shared { dir: dir.to_owned(), wal: config.wal, inner, hurried: Condvar::new() };
+        let shared = Shared { dir: dir.to_owned(), wal: config.wal, inner };
         shared.allocate_chunk(&mut shared.lock());
         Ok(Self { shared: Arc::new(shared) })
     }
@@ -267,38 +249,6 @@ impl LogStore {
         entries: impl IntoIterator<Item = Entry>,
         on_synced: OnSynced,
     ) -> Result<(), StoreError> {
-        self.append_in(Hurry::Now, entries, Some(on_synced))
-    }
-
-    /// Like [`Self::append`], but the caller does not wait, so the sync may be delayed by [`SYNC_PAUSE`].
-    ///
-    /// # Errors
-    ///
-    /// As for [`Self::append`].
-    pub fn append_unawaited(
-        &self,
-        entries: impl IntoIterator<Item = Entry>,
-        on_synced: OnSynced,
-    ) -> Result<(), StoreError> {
-        self.append_in(Hurry::AfterPause, entries, Some(on_synced))
-    }
-
-    /// Like [`Self::append`], but requests no sync. The entries reach the disk only when a later write is
-    /// synced.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Self::append`].
-    pub fn append_unsynced(&self, entries: impl IntoIterator<Item = Entry>) -> Result<(), StoreError> {
-        self.append_in(Hurry::AfterPause, entries, None)
-    }
-
-    fn append_in(
-        &self,
-        hurry: Hurry,
-        entries: impl IntoIterator<Item = Entry>,
-        on_synced: Option<OnSynced>,
-    ) -> Result<(), StoreError> {
         let entries: Vec<_> =
             entries.into_iter().map(|entry| (entry.position, Payload(entry.payload))).collect();
         if let Some((position, payload)) =
@@ -310,13 +260,12 @@ impl LogStore {
             return Err(StoreError::Refused { operation, path, reason });
         }
         let len = entries.iter().map(|(_, Payload(bytes))| bytes.len() as u64 + RECORD_OVERHEAD).sum();
-        self.shared.write_of_len("append to the log", len, on_synced, hurry, |raft_log| {
+        self.shared.write_of_len("append to the log", len, Some(on_synced), |raft_log| {
             raft_log.append(entries).map(drop)
         })
     }
 
-    /// Writes the vote. It is on disk when `on_synced` is called. [`election`](super::election) keeps a
-    /// second copy, which is written first.
+    /// Writes the vote. It is on disk when `on_synced` is called.
     ///
     /// # Errors
     ///
@@ -408,7 +357,6 @@ impl Drop for LogStore {
             }
             inner.raft_log.take()
         };
-        self.shared.hurried.notify_all();
         // Drop outside the lock: the drop waits for the sync thread, which takes the lock for its callbacks.
         drop(raft_log);
     }
@@ -450,7 +398,7 @@ impl Shared {
         on_synced: Option<OnSynced>,
         write: impl FnOnce(&mut RaftLog<WalTypes>) -> io::Result<()>,
     ) -> Result<(), StoreError> {
-        self.write_of_len(operation, RECORD_OVERHEAD, on_synced, Hurry::Now, write)
+        self.write_of_len(operation, RECORD_OVERHEAD, on_synced, write)
     }
 
     /// Like `write`, for a write of up to `len` bytes.
@@ -459,7 +407,6 @@ impl Shared {
         operation: &'static str,
         len: u64,
         on_synced: Option<OnSynced>,
-        hurry: Hurry,
         write: impl FnOnce(&mut RaftLog<WalTypes>) -> io::Result<()>,
     ) -> Result<(), StoreError> {
         let mut inner = self.lock();
@@ -482,10 +429,6 @@ impl Shared {
         }
         let Some(on_synced) = on_synced else { return Ok(()) };
         inner.waiting.push(on_synced);
-        if hurry == Hurry::Now {
-            inner.is_awaited = true;
-            self.hurried.notify_all();
-        }
         if inner.syncing { Ok(()) } else { self.start_sync(&mut inner) }
     }
 
@@ -509,24 +452,16 @@ impl Shared {
     fn start_sync(self: &Arc<Self>, inner: &mut Inner) -> Result<(), StoreError> {
         let Some(raft_log) = &mut inner.raft_log else { return Err(inner.why_stopped(&self.dir)) };
         let callbacks = std::mem::take(&mut inner.waiting);
-        inner.is_awaited = false;
         let sync = Sync { shared: Arc::clone(self), callbacks, began_at: Instant::now() };
         inner.syncing = true;
         let flushed = raft_log.flush(true, Some(sync));
         flushed.map_err(|source| inner.fail(StoreError::io("sync the log in", &self.dir, source)))
     }
 
-    /// Runs on the sync thread when a sync has ended. `callbacks` belong to the finished sync. If a caller is
-    /// waiting for the next sync, this function starts the next sync first, and runs `callbacks` afterwards.
-    fn sync_ended(self: &Arc<Self>, mut callbacks: Vec<OnSynced>, result: &Result<Duration, StoreError>) {
+    /// Runs on the sync thread when a sync has ended. Starts the next sync first, and then runs `callbacks`,
+    /// which belong to the finished one.
+    fn sync_ended(self: &Arc<Self>, callbacks: Vec<OnSynced>, result: &Result<Duration, StoreError>) {
         let mut inner = self.lock();
-        if result.is_ok() && !inner.is_awaited {
-            drop(inner);
-            callbacks.drain(..).for_each(|callback| callback(result.clone()));
-            let is_idle = |inner: &mut Inner| !inner.is_awaited && inner.raft_log.is_some();
-            let paused = self.hurried.wait_timeout_while(self.lock(), SYNC_PAUSE, is_idle);
-            inner = paused.unwrap_or_else(PoisonError::into_inner).0;
-        }
         inner.syncing = false;
         let mut failed = Vec::new();
         let mut next_result = result.clone();

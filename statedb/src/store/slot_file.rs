@@ -8,6 +8,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use super::error::StoreError;
 use super::format::{self, HEADER_LEN, Kind};
@@ -81,9 +82,8 @@ impl<const LEN: usize> SlotFile<LEN> {
         Ok(Some((u64::from_le_bytes(*sequence), value)))
     }
 
-    /// Replaces the value. Once this returns, the new value survives a crash of the process. It survives a
-    /// crash of the machine only after [`Self::sync`].
-    pub(super) fn write(&mut self, value: &[u8; LEN]) -> Result<(), StoreError> {
+    /// Replaces the value, and waits until the new one is on disk.
+    pub(super) fn write_synced(&mut self, value: &[u8; LEN]) -> Result<(), StoreError> {
         let sequence = self.sequence + 1;
         let slot = sequence % 2;
         let payload = [&sequence.to_le_bytes(), &value[..]].concat();
@@ -92,11 +92,15 @@ impl<const LEN: usize> SlotFile<LEN> {
             .write_all_at(&framed, slot * SLOT_LEN as u64)
             .map_err(|error| StoreError::io("write", &self.path, error))?;
         self.sequence = sequence;
-        Ok(())
+        self.sync()
     }
 
-    /// Waits until the newest value is on disk.
-    pub(super) fn sync(&self) -> Result<(), StoreError> {
+    /// When the file was created, if its file system knows that.
+    pub(super) fn created(&self) -> Option<SystemTime> {
+        self.file.metadata().and_then(|file| file.created()).ok()
+    }
+
+    fn sync(&self) -> Result<(), StoreError> {
         self.file.sync_data().map_err(|error| StoreError::io("sync", &self.path, error))
     }
 }
@@ -120,7 +124,7 @@ mod tests {
         for value in 1..=5 {
             let (mut slots, before) = open(&path).expect("opens");
             assert_eq!(before.map_or(0, |[value, ..]| value), value - 1);
-            slots.write(&[value; 3]).expect("written");
+            slots.write_synced(&[value; 3]).expect("written");
         }
         // Simulate a crash during the next write that leaves its slot empty. The previous value must survive.
         let (slots, _) = open(&path).expect("opens");
@@ -133,8 +137,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("value");
         let (mut slots, _) = open(&path).expect("opens");
-        slots.write(&[7; 3]).expect("written");
-        slots.write(&[8; 3]).expect("written");
+        slots.write_synced(&[7; 3]).expect("written");
+        slots.write_synced(&[8; 3]).expect("written");
         let sound = std::fs::read(&path).expect("readable");
         for slot in 0..2 {
             for position in slot * SLOT_LEN..slot * SLOT_LEN + SlotFile::<3>::FRAME_LEN {

@@ -1,14 +1,8 @@
 //! The transitions of the model: the steps that nodes take, and the faults that can hit them.
 
-use std::time::Duration;
-
 use stateright::{Model, Property};
 
-use crate::rule::{self, Decision, Response};
-use crate::state::{
-    Barrier, Faults, Log, LogId, LostState, NODES_MAX, Node, Nodes, PeerReport, Reports, Role, State, TERMS,
-    Term,
-};
+use crate::state::{Barrier, Faults, Log, NODES_MAX, Node, Nodes, Role, State, TERMS, Term};
 use crate::voters::{Presence, Voters};
 
 /// A cluster for the model checker, and the bounds of the search.
@@ -26,28 +20,16 @@ pub(crate) struct Cluster {
     /// Whether the search samples random histories. If so, it does not look for an example of "all faults are
     /// survived", because stateright cannot print the path to an example when it samples.
     pub(crate) is_sampled: bool,
-    pub(crate) recovery: Recovery,
     pub(crate) flaw: Option<Flaw>,
-}
-
-/// How a node recovers from data loss, provided that a quorum of the nodes has lost nothing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Recovery {
-    /// The node recovers once a leader has committed an entry without the node's acknowledgement.
-    ByCommit,
-    /// The node first waits until no election is running in which one of its earlier votes could still count.
-    /// It then collects reports from a quorum of the other nodes. That quorum must include the leader of the
-    /// highest term.
-    ByReports,
 }
 
 /// A deliberate mistake in the rules. The model checker must find the failure that it causes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flaw {
-    /// A node acknowledges an entry before it is written.
-    AcknowledgesBeforeWriting,
-    /// A node participates after a crash of its machine as if nothing had happened.
-    TrustsItsDisk,
+    /// A node acknowledges an entry before it is synced.
+    AcknowledgesBeforeSyncing,
+    /// A node sends its vote before the vote is synced.
+    VotesBeforeSyncing,
     /// A node participates with an old copy of its disk as if nothing had happened.
     TrustsAnOldCopy,
     /// A recovering node acknowledges entries.
@@ -55,31 +37,9 @@ pub(crate) enum Flaw {
     /// A recovering node's own acknowledgement counts towards committing its barrier. (The barrier is an
     /// entry that the leader appends for the node. The recovery ends when that entry is committed.)
     CountsItself,
-    /// With `Recovery::ByReports`, a node trusts a single report from any leader, instead of waiting for a
-    /// quorum.
-    BelievesAnyLeader,
-    /// With `Recovery::ByReports`, a node collects reports while an election in which it voted may still be
-    /// running.
-    AsksDuringElections,
-    /// After a power cut, a node resumes although the report of one peer is still missing.
-    ContinuesWithoutOneNode,
-    /// Nodes do not reserve terms on disk before using them, so a node whose machine has crashed can vote
-    /// twice in the same term.
-    VotesAgain,
-    /// A recovering node waits for no other peer once one peer has applied any entry that the node lacks.
-    TrustsAnyAppliedEntry,
-    /// A node acknowledges entries before syncing them, even if it is the only voter. Such early
-    /// acknowledgements are safe only while all nodes are voters.
-    SoleVoterAcknowledgesEarly,
     /// The leader switches to the new set of voters in one step, without the agreement of a quorum of the old
     /// set.
     SkipsJointConsensus,
-    /// A follower acknowledges a membership entry without syncing it, and can therefore lose it in a crash.
-    ForgetsMembership,
-    /// A recovering node asks the cluster's original members for reports, instead of the current members.
-    AsksFormerMembers,
-    /// Followers keep acknowledging unsynced entries to a leader that has been removed from the cluster.
-    TrustsRemovedLeader,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,13 +69,8 @@ pub(crate) enum Action {
         leader: usize,
         node: usize,
     },
-    /// A process is killed, and starts again.
-    Kill(usize),
-    /// A machine crashes, and keeps only the synced prefix of its log.
-    Crash {
-        node: usize,
-        synced: usize,
-    },
+    /// A machine crashes, and starts again.
+    Crash(usize),
     LoseDisk(usize),
     GetOldCopy(usize),
     /// A recovering node asks a leader to commit an entry.
@@ -123,29 +78,19 @@ pub(crate) enum Action {
         node: usize,
         leader: usize,
     },
-    /// Node `from` tells the recovering node `to` how far its own log reaches.
-    Report {
-        from: usize,
-        to: usize,
-    },
 }
 
 /// The functions that perform an action return `None` if that action is impossible or changes nothing.
 impl Cluster {
-    fn majority(&self) -> usize {
-        self.nodes / 2 + 1
-    }
-
     fn has(&self, flaw: Flaw) -> bool {
         self.flaw == Some(flaw)
     }
 
     fn campaign(&self, state: &mut State, at: usize) -> Option<()> {
         let node = &mut state.nodes[at];
-        let is_old = !rule::may_elect(&node.own(), node.log.last());
         // In the sidecar, a node stops campaigning once its removal from the voters is committed. The model
         // lets it continue, and so covers more histories.
-        if !node.is_voting() || node.leads() || node.voted_in >= self.term_max || is_old {
+        if !node.is_voting() || node.leads() || node.voted_in >= self.term_max {
             return None;
         }
         node.voted_in += 1;
@@ -170,7 +115,6 @@ impl Cluster {
         node.log.push(node.term);
         voters.into_iter().for_each(|(voters, outsiders)| node.log.set_voters(voters, outsiders));
         state.sent[usize::from(node.term)] = node.log;
-        self.sync_if_required(node);
         self.commit(state, leader);
     }
 
@@ -200,18 +144,6 @@ impl Cluster {
         let outsiders = if others.contains(node) { others.without(node) } else { others.with(node) };
         self.extend(state, at, Some((&joint, outsiders)));
         Some(())
-    }
-
-    /// Syncs the entries that must be on disk before the node acknowledges them. This always includes
-    /// membership entries. It includes the whole log if some members do not vote, or if the node has no
-    /// peers.
-    fn sync_if_required(&self, node: &mut Node) {
-        let has_no_peers = self.members(&node.log).count() == 1;
-        let syncs_all =
-            (self.has_fewer_voters(&node.log) || has_no_peers) && !self.has(Flaw::SoleVoterAcknowledgesEarly);
-        if !self.has(Flaw::ForgetsMembership) || node.leads() {
-            node.synced = node.synced.max(if syncs_all { node.log.len() } else { node.log.membership_len() });
-        }
     }
 
     fn change_voters(
@@ -250,7 +182,7 @@ impl Cluster {
             return None;
         };
         let node = &mut state.nodes[at];
-        let is_old = log.last() < node.log.last() || !rule::may_elect(&node.own(), log.last());
+        let is_old = log.last() < node.log.last();
         if !node.is_voting() || term <= node.voted_in || is_old {
             return None;
         }
@@ -271,7 +203,7 @@ impl Cluster {
         let node = &mut state.nodes[at];
         let accepts = match node.role {
             Role::Leader { .. } => term > node.term,
-            Role::Recovering { asked, .. } => {
+            Role::Recovering { asked } => {
                 self.has(Flaw::AcknowledgesWhileRecovering)
                     || (self.has(Flaw::CountsItself) && asked.is_some())
             }
@@ -284,15 +216,11 @@ impl Cluster {
         let role = if node.is_voting() { Role::Follower } else { node.role };
         node.follow(term, sent);
         node.role = role;
-        self.sync_if_required(node);
         let leader = state.nodes.iter().position(|node| node.leads() && node.term == term);
         if let Some(leader) = leader
             && let Role::Leader { acknowledged } = &mut state.nodes[leader].role
         {
             acknowledged[at] = sent.len();
-            if sent.outsiders().contains(leader) && !self.has(Flaw::TrustsRemovedLeader) {
-                state.nodes[at].synced = sent.len();
-            }
             self.commit(state, leader);
         }
         Some(())
@@ -312,50 +240,31 @@ impl Cluster {
         }
         state.committed[usize::from(term)] = len;
         for node in &mut state.nodes {
-            if let Role::Recovering { asked: Some(asked), .. } = node.role
+            if let Role::Recovering { asked: Some(asked) } = node.role
                 && asked.term == term
                 && asked.log_len <= len
-                && let Some(barrier) = log.first(asked.log_len).last()
-                && is_rebuilt(node, barrier)
             {
                 // It is safe to reset the node's voting history. A candidate for which it voted before the
                 // data loss lacks the barrier entry, and so can no longer win (see the crate documentation).
                 node.voted_in = 0;
                 node.follow(term, log);
-                self.sync_if_required(node);
             }
         }
     }
 
-    fn kill(&self, state: &mut State, at: usize) -> Option<()> {
+    fn crash(&self, state: &mut State, at: usize) -> Option<()> {
         let node = &mut state.nodes[at];
         let before = *node;
         if node.is_voting() {
             node.role = Role::Follower;
         }
-        if self.has(Flaw::AcknowledgesBeforeWriting) {
+        if self.has(Flaw::AcknowledgesBeforeSyncing) {
             node.log = node.log.first(node.log.len().saturating_sub(1));
         }
-        (*node != before).then(|| restart_reports(state))
-    }
-
-    fn crash(&self, state: &mut State, at: usize, synced: usize) -> Option<()> {
-        let node = &mut state.nodes[at];
-        if !node.is_voting() {
-            return None;
-        }
-        state.faults.crashes = state.faults.crashes.checked_sub(1)?;
-        // If some members are not voters, a node syncs entries before it acknowledges them. A crash then
-        // loses no acknowledged entry, so the node can trust its log.
-        let trusts_its_log = self.has_fewer_voters(&node.log) || self.has(Flaw::TrustsItsDisk);
-        node.log = node.log.first(synced);
-        // The surviving entries are on disk, so another crash cannot lose them.
-        node.synced = synced;
-        if self.has(Flaw::VotesAgain) {
+        if self.has(Flaw::VotesBeforeSyncing) {
             node.voted_in = node.log.last_term();
         }
-        self.forget(state, at, true, trusts_its_log);
-        Some(())
+        (*node != before).then_some(())
     }
 
     /// Replaces a disk by an empty one, or by a copy from the beginning of the first term.
@@ -364,105 +273,21 @@ impl Cluster {
         state.faults.lost_disks = state.faults.lost_disks.checked_sub(1)?;
         node.voted_in = is_old_copy.into();
         node.log = node.log.first(is_old_copy.into());
-        node.synced = node.log.len();
-        self.forget(state, at, false, is_old_copy && self.has(Flaw::TrustsAnOldCopy));
+        node.term = node.voted_in;
+        let is_unnoticed = is_old_copy && self.has(Flaw::TrustsAnOldCopy);
+        node.role = if is_unnoticed { Role::Follower } else { Role::Recovering { asked: None } };
         Some(())
     }
 
-    /// Records that a node may have lost votes or log entries.
-    fn forget(&self, state: &mut State, at: usize, has_log: bool, is_unnoticed: bool) {
-        state.nodes[at].term = state.nodes[at].voted_in;
-        let forgotten = if has_log { LostState::NewestEntries } else { LostState::Everything };
-        if is_unnoticed || rule::has_all_entries(forgotten) {
-            state.nodes[at].role = Role::Follower;
-            return;
-        }
-        state.nodes[at].recover(has_log);
-        restart_reports(state);
-        if self.recovery == Recovery::ByReports && !self.has(Flaw::AsksDuringElections) {
-            for node in &mut state.nodes {
-                if let Role::Candidate { votes } = &mut node.role {
-                    *votes = votes.without(at);
-                }
-            }
-        }
-        // If the nodes that still have their data no longer form a majority, committed entries may
-        // legitimately be lost. From then on, count an entry as committed only if some node still has it.
-        let members = self.members(&state.nodes[at].log);
-        let remembering = members.clone().filter(|node| state.nodes[*node].is_voting()).count();
-        if remembering <= members.clone().count() / 2 {
-            for (sent, committed) in state.sent.iter().zip(&mut state.committed) {
-                let known = members.clone().map(|node| state.nodes[node].log.common(sent)).max();
-                *committed = known.unwrap_or_default().min(*committed);
-            }
-        }
-    }
-
     fn ask(&self, state: &mut State, at: usize, leader: usize) -> Option<()> {
-        let Role::Recovering { asked, reports } = state.nodes[at].role else { return None };
+        let Role::Recovering { asked } = state.nodes[at].role else { return None };
         let term = state.nodes[leader].term;
-        if self.recovery != Recovery::ByCommit || asked.is_some_and(|asked| asked.term >= term) {
+        if asked.is_some_and(|asked| asked.term >= term) {
             return None;
         }
         self.append(state, leader)?;
         let asked = Some(Barrier { term, log_len: state.nodes[leader].log.len() });
-        state.nodes[at].role = Role::Recovering { asked, reports };
-        Some(())
-    }
-
-    fn report(&self, state: &mut State, from: usize, to: usize) -> Option<()> {
-        let Role::Recovering { asked, mut reports } = state.nodes[to].role else { return None };
-        // To keep the state space small, skip reports where a node can always recover through a leader
-        // instead. It cannot if the faults can make a majority lose data.
-        let Faults { crashes, lost_disks, changes, .. } = self.faults;
-        let majority_can_forget = usize::from(crashes + lost_disks) > self.nodes - self.majority();
-        // Reports are also needed while the voters change, because every quorum may then depend on the
-        // recovering node.
-        let majority_can_forget = majority_can_forget || (changes > 0 && self.checks_healing);
-        let all = Reports {
-            before: Nodes::default(),
-            from: self.others(to).fold(Nodes::default(), Nodes::with),
-            ..reports
-        };
-        let majority_can_forget = majority_can_forget || self.faults.resizes > 0;
-        let is_needed = majority_can_forget && self.decide(&state.nodes[to], to, &all) != Decision::Wait;
-        if !(is_needed || self.recovery == Recovery::ByReports) || reports.from.contains(from) {
-            return None;
-        }
-        // Of the model's entries, only a membership is always synced.
-        let log = state.nodes[from].log;
-        let known = |term: usize| log.common(&state.sent[term]).min(state.committed[term]);
-        let applied = log.first((0..TERMS).map(known).max().unwrap_or_default());
-        let synced =
-            if self.has(Flaw::TrustsAnyAppliedEntry) { applied.len() } else { applied.membership_len() };
-        reports.synced = reports.synced.max(applied.first(synced).last());
-        let node = &mut state.nodes[from];
-        node.synced = node.log.len();
-        reports.from = reports.from.with(from);
-        reports.newest_log = reports.newest_log.max(node.log.last());
-        if self.recovery == Recovery::ByReports && node.is_voting() {
-            reports.remembering += 1;
-            reports.newest =
-                reports.newest.max(PeerReport { term: node.term, is_leader: node.leads(), log: node.log });
-        }
-        let node = &mut state.nodes[to];
-        if let Some((term, log)) = self.newest_leader(&reports) {
-            node.follow(term, log);
-            return Some(());
-        }
-        node.role = match self.decide(node, to, &reports) {
-            // The node keeps collecting reports in the current round.
-            Decision::Wait | Decision::Rebuild { .. } => Role::Recovering { asked, reports },
-            Decision::Confirm => {
-                let reports =
-                    Reports { before: reports.from, from: Nodes::default(), remembering: 0, ..reports };
-                Role::Recovering { asked, reports }
-            }
-            Decision::Resume { oldest_log, .. } => {
-                node.oldest_log = node.oldest_log.max(oldest_log);
-                Role::Follower
-            }
-        };
+        state.nodes[at].role = Role::Recovering { asked };
         Some(())
     }
 
@@ -481,46 +306,6 @@ impl Cluster {
         (0..self.nodes).filter(move |other| *other != at)
     }
 
-    /// Returns what the sidecar's recovery rule would decide for `node` on the basis of `reports`, treating
-    /// all peers that have not reported as unreachable. The model does not store the rule's internal state,
-    /// so we rebuild that state by first replaying the previous round of reports.
-    fn decide(&self, node: &Node, at: usize, reports: &Reports) -> Decision {
-        let mut recovery = rule::Recovery::default();
-        let mut decide = |from: Nodes| {
-            // In the sidecar, a recovering node keeps waiting if a peer reports that it is the leader. The
-            // model always reports `leads: false`, and so covers more histories.
-            let report = Response::Report {
-                start: 0,
-                last: reports.newest_log,
-                synced: reports.synced,
-                // The model does not sync the first entry of a term, which this rule needs.
-                led_in: None,
-                leads: false,
-                needs_leader: false,
-            };
-            let ignored = self.others(at).find(|peer| !from.contains(*peer));
-            let ignored = ignored.filter(|_| self.has(Flaw::ContinuesWithoutOneNode));
-            let known = if self.has(Flaw::AsksFormerMembers) { node.log.first(1) } else { node.log };
-            let peers = self.members(&known).filter(|peer| *peer != at && Some(*peer) != ignored);
-            let response =
-                |peer| if from.contains(peer) { report } else { Response::Unreachable { by_all: true } };
-            let round = peers.map(|peer| (peer as u64, response(peer))).collect();
-            recovery.decide(&node.own(), None, &round, Duration::ZERO)
-        };
-        if reports.before.len() > 0 {
-            decide(reports.before);
-        }
-        decide(reports.from)
-    }
-
-    /// Returns the term and the log of the leader that a recovering node may follow, given these reports.
-    /// This applies only to `Recovery::ByReports`.
-    fn newest_leader(&self, reports: &Reports) -> Option<(Term, Log)> {
-        let is_enough = reports.remembering >= self.majority() || self.has(Flaw::BelievesAnyLeader);
-        let PeerReport { term, is_leader, log } = reports.newest;
-        (self.recovery == Recovery::ByReports && is_enough && is_leader).then_some((term, log))
-    }
-
     /// Whether the cluster recovers from `state` if no further fault occurs: all nodes participate again, and
     /// every entry is committed.
     fn heals(&self, state: &State) -> bool {
@@ -529,8 +314,8 @@ impl Cluster {
         for _ in 0..3 {
             for node in &mut state.nodes {
                 // A recovering node restarts its recovery, so that it asks its peers again.
-                if let Role::Recovering { reports, .. } = node.role {
-                    node.recover(reports.has_log);
+                if !node.is_voting() {
+                    node.role = Role::Recovering { asked: None };
                 }
             }
             while let Some(next) = calm.next_message(&state) {
@@ -562,30 +347,9 @@ impl Cluster {
     fn next_message(&self, state: &State) -> Option<State> {
         let mut actions = Vec::new();
         self.actions(state, &mut actions);
-        let mut messages = actions.into_iter().filter(|action| {
-            matches!(action, Action::Accept { .. } | Action::Ask { .. } | Action::Report { .. })
-        });
+        let mut messages =
+            actions.into_iter().filter(|action| matches!(action, Action::Accept { .. } | Action::Ask { .. }));
         messages.find_map(|message| self.next_state(state, message))
-    }
-}
-
-/// Whether the recovery rule lets a node follow the leader that has committed this barrier entry.
-fn is_rebuilt(node: &Node, barrier: LogId) -> bool {
-    let round = [(0, Response::Barrier(barrier))].into();
-    let decision = rule::Recovery::default().decide(&node.own(), None, &round, Duration::ZERO);
-    matches!(decision, Decision::Rebuild { .. })
-}
-
-/// Discards the reports that recovering nodes have collected. This is called whenever any node restarts,
-/// because a report becomes invalid when its sender restarts.
-fn restart_reports(state: &mut State) {
-    for node in &mut state.nodes {
-        if let Role::Recovering { reports: Reports { has_log, .. }, asked } = node.role {
-            node.recover(has_log);
-            if let Role::Recovering { asked: again, .. } = &mut node.role {
-                *again = asked;
-            }
-        }
     }
 }
 
@@ -600,8 +364,7 @@ impl Model for Cluster {
         if self.faults.resizes > 0 {
             log.set_voters(&Voters::of(0..self.nodes as u64 - 1), Nodes::default().with(self.nodes - 1));
         }
-        let follower =
-            Node { term: 1, voted_in: 1, log, synced: 1, oldest_log: log.last(), role: Role::Follower };
+        let follower = Node { term: 1, voted_in: 1, log, role: Role::Follower };
         let mut nodes = vec![follower; self.nodes];
         nodes[0].role = Role::Leader { acknowledged: [0; NODES_MAX] };
         let mut sent = [Log::default(); TERMS];
@@ -615,7 +378,7 @@ impl Model for Cluster {
     /// action requires a copy of the state.
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         let terms = (1..=self.term_max).filter(|term| state.sent[usize::from(*term)].len() > 0);
-        let Faults { crashes, lost_disks, changes, resizes } = state.faults;
+        let Faults { lost_disks, changes, resizes } = state.faults;
         for (at, node) in state.nodes.iter().enumerate() {
             let others = self.others(at);
             actions.extend(terms.clone().map(|term| Action::Accept { node: at, term }));
@@ -637,15 +400,10 @@ impl Model for Cluster {
                     }
                 }
                 Role::Recovering { .. } => {
-                    actions.extend(others.clone().map(|leader| Action::Ask { node: at, leader }));
-                    actions.extend(others.map(|from| Action::Report { from, to: at }));
+                    actions.extend(others.map(|leader| Action::Ask { node: at, leader }));
                 }
             }
-            actions.extend([Action::Campaign(at), Action::Kill(at)]);
-            if crashes > 0 {
-                actions
-                    .extend((node.synced..=node.log.len()).map(|synced| Action::Crash { node: at, synced }));
-            }
+            actions.extend([Action::Campaign(at), Action::Crash(at)]);
             if lost_disks > 0 {
                 actions.extend([Action::LoseDisk(at), Action::GetOldCopy(at)]);
             }
@@ -663,12 +421,10 @@ impl Model for Cluster {
                 self.change_voters(&mut state, leader, staying, leaving)
             }
             Action::Resize { leader, node } => self.resize(&mut state, leader, node),
-            Action::Kill(node) => self.kill(&mut state, node),
-            Action::Crash { node, synced } => self.crash(&mut state, node, synced),
+            Action::Crash(node) => self.crash(&mut state, node),
             Action::LoseDisk(node) => self.replace_disk(&mut state, node, false),
             Action::GetOldCopy(node) => self.replace_disk(&mut state, node, true),
             Action::Ask { node, leader } => self.ask(&mut state, node, leader),
-            Action::Report { from, to } => self.report(&mut state, from, to),
         }?;
         Some(state)
     }

@@ -2,7 +2,6 @@
 
 use std::fmt;
 
-use crate::rule::Own;
 use crate::voters::Voters;
 
 /// The maximum number of nodes in a cluster.
@@ -21,16 +20,6 @@ pub(crate) type Term = u8;
 pub(crate) struct LogId {
     pub(crate) term: Term,
     pub(crate) index: u64,
-}
-
-/// Mirrors the type of the same name in the sidecar's election store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum LostState {
-    Nothing,
-    #[expect(dead_code, reason = "a crash in the model may always lose entries, too")]
-    Votes,
-    NewestEntries,
-    Everything,
 }
 
 /// A Raft log. Entries have no payload, and are represented by their terms. This is enough to identify an
@@ -98,11 +87,6 @@ impl Log {
         self.terms().starts_with(other.terms())
     }
 
-    /// How many entries this log has in common with another.
-    pub(crate) fn common(&self, other: &Self) -> usize {
-        self.terms().iter().zip(other.terms()).take_while(|(own, others)| own == others).count()
-    }
-
     pub(crate) fn last_term(&self) -> Term {
         self.terms().last().copied().unwrap_or_default()
     }
@@ -164,8 +148,6 @@ pub(crate) struct State {
 /// How many times each kind of fault may occur.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Faults {
-    /// A machine crashes, and loses what was not synced.
-    pub(crate) crashes: u8,
     /// A disk is replaced by an empty one or by an old copy.
     pub(crate) lost_disks: u8,
     /// How many changes of the voter set may begin. Such a change happens because a node is shut down, or
@@ -178,14 +160,9 @@ pub(crate) struct Faults {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Node {
     pub(crate) term: Term,
-    /// The newest term in which the node may have voted. This value survives a crash of the machine, because
-    /// terms are reserved on disk before they are used.
+    /// The newest term in which the node may have voted.
     pub(crate) voted_in: Term,
     pub(crate) log: Log,
-    /// How many entries of the log are known to be synced. Later entries may be lost in a crash.
-    pub(crate) synced: usize,
-    /// The node refuses to vote for a candidate whose last entry ([`Log::last`]) is older than this id.
-    pub(crate) oldest_log: Option<LogId>,
     pub(crate) role: Role,
 }
 
@@ -203,34 +180,7 @@ pub(crate) enum Role {
     Recovering {
         /// The entry that a leader has appended at this node's request, if any.
         asked: Option<Barrier>,
-        reports: Reports,
     },
-}
-
-/// What other nodes have reported to a recovering one.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Reports {
-    /// Whether the recovering node still has the synced part of its log.
-    pub(crate) has_log: bool,
-    /// `before` holds the nodes that reported in the previous round, and `from` those of the current round.
-    pub(crate) before: Nodes,
-    pub(crate) from: Nodes,
-    /// How many of the reporting nodes have lost no data.
-    pub(crate) remembering: usize,
-    /// The id of the newest entry in any of the reported logs or in the recovering node's own log.
-    pub(crate) newest_log: Option<LogId>,
-    /// The newest committed entry in the reported logs that no node acknowledges before it has synced it.
-    pub(crate) synced: Option<LogId>,
-    /// The report with the highest term. Only reports from nodes that have lost no data are considered.
-    pub(crate) newest: PeerReport,
-}
-
-/// What a peer with intact data reports to a recovering node. The derived ordering compares the terms first.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct PeerReport {
-    pub(crate) term: Term,
-    pub(crate) is_leader: bool,
-    pub(crate) log: Log,
 }
 
 /// The entry that a leader appends for a recovering node. The node recovers when the entry is committed.
@@ -247,24 +197,6 @@ impl Node {
         !matches!(self.role, Role::Recovering { .. })
     }
 
-    /// Returns this node's state in the form that the recovery rule takes as input. `id` and
-    /// `knows_fewer_voters` are placeholders. The rule needs them only to exclude an unreachable peer, which
-    /// never happens in the model.
-    pub(crate) fn own(&self) -> Own {
-        let forgotten = match self.role {
-            Role::Recovering { reports, .. } if reports.has_log => LostState::NewestEntries,
-            Role::Recovering { .. } => LostState::Everything,
-            _ => LostState::Nothing,
-        };
-        Own {
-            id: 0,
-            forgotten,
-            last: self.log.last(),
-            oldest_log: self.oldest_log,
-            knows_fewer_voters: false,
-        }
-    }
-
     pub(crate) fn leads(&self) -> bool {
         matches!(self.role, Role::Leader { .. })
     }
@@ -272,14 +204,7 @@ impl Node {
     /// Adopts `log` and moves to `term`. The node will not vote in that term again.
     pub(crate) fn follow(&mut self, term: Term, log: Log) {
         let voted_in = term.max(self.voted_in);
-        let synced = self.synced.min(log.common(&self.log));
-        *self = Self { term, voted_in, log, synced, role: Role::Follower, ..*self };
-    }
-
-    /// Starts a recovery. `has_log` says whether the synced part of the log is still on the node's disk.
-    pub(crate) fn recover(&mut self, has_log: bool) {
-        let reports = Reports { has_log, newest_log: self.log.last(), ..Reports::default() };
-        self.role = Role::Recovering { asked: None, reports };
+        *self = Self { term, voted_in, log, role: Role::Follower };
     }
 
     /// A sort key that describes this node's state without referring to any node number.
@@ -288,9 +213,9 @@ impl Node {
             Role::Follower => (0, 0),
             Role::Candidate { votes } => (1, votes.len()),
             Role::Leader { acknowledged } => (2, acknowledged.iter().sum()),
-            Role::Recovering { reports, .. } => (3, reports.from.len()),
+            Role::Recovering { asked } => (3, asked.map_or(0, |asked| asked.log_len)),
         };
-        (role, self.term, self.voted_in, self.log, self.synced, self.oldest_log)
+        (role, self.term, self.voted_in, self.log)
     }
 }
 
@@ -311,15 +236,11 @@ impl State {
         let nodes = order.iter().map(|from| {
             let mut node = self.nodes[*from];
             match &mut node.role {
-                Role::Follower => {}
+                Role::Follower | Role::Recovering { .. } => {}
                 Role::Candidate { votes } => *votes = moved(*votes),
                 Role::Leader { acknowledged } => {
                     let before = *acknowledged;
                     order.iter().enumerate().for_each(|(to, from)| acknowledged[to] = before[*from]);
-                }
-                Role::Recovering { reports, .. } => {
-                    reports.before = moved(reports.before);
-                    reports.from = moved(reports.from);
                 }
             }
             node

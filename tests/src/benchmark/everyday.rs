@@ -232,11 +232,9 @@ impl EverydayBenchmark {
         let count =
             async |series| if cluster.has_holdfast() { cluster.metric(*node, series).await } else { 0.0 };
         let commits = || count("holdfast_smbd_awaited_commits_total");
-        let log_syncs = || count("holdfast_log_awaited_syncs_total");
         // Sync first, so that this share does not pay for dirty pages that the previous share left behind.
         syncfs(fs::File::open(self.root_of(share))?)?;
         let commits_before = commits().await;
-        let log_syncs_before = log_syncs().await;
         self.syncs.as_file().set_len(0)?;
 
         let began_at = Instant::now();
@@ -247,7 +245,7 @@ impl EverydayBenchmark {
         Ok(Cost {
             time,
             commits: (commits().await - commits_before) / f64::from(units),
-            syncs: (file_syncs + log_syncs().await - log_syncs_before) / f64::from(units),
+            syncs: file_syncs / f64::from(units),
         })
     }
 
@@ -265,10 +263,11 @@ impl EverydayBenchmark {
 pub struct Cost {
     /// The elapsed time, as the client sees it.
     pub time: Duration,
-    /// The number of file syncs and log syncs that the client waited for, one after the other. Syncs that
+    /// The number of syncs of the share that the client waited for, one after the other. Syncs that
     /// overlap in time count as one. (Concurrent syncs overlap only if the disk is slow enough.)
     pub syncs: f64,
-    /// The number of commits that `smbd` waited for, including commits that overlapped with a sync.
+    /// The number of commits that `smbd` waited for, including commits that overlapped with a sync. Each
+    /// is a sync of the log.
     pub commits: f64,
 }
 

@@ -131,9 +131,6 @@ struct Arguments {
     /// delayed too. Everyday work runs with each value (default: 0,2,8), and the other parts with the first.
     #[arg(long, value_name = "MS", value_delimiter = ',')]
     sync_delay: Vec<u64>,
-    /// Let every commit wait for the disks, as without `[node] memory_dir`.
-    #[arg(long)]
-    no_memory_dir: bool,
     /// Use this Samba instead of the installed one: a version from `tests/roots/make`, such as 4.22, or the
     /// absolute path of any root directory with Samba.
     #[arg(long, value_name = "ROOT")]
@@ -184,10 +181,7 @@ impl Arguments {
     }
 
     fn disks(&self) -> Disks {
-        Disks {
-            sync_delay: Duration::from_millis(self.sync_delay.first().copied().unwrap_or(0)),
-            memory_dir: !self.no_memory_dir,
-        }
+        Disks::slow(Duration::from_millis(self.sync_delay.first().copied().unwrap_or(0)))
     }
 }
 
@@ -530,7 +524,7 @@ async fn everyday(arguments: &Arguments, tools: &SambaTools) -> Result<Value, Bo
     let mut tables = Vec::new();
     for round_trip in arguments.round_trips.iter().copied().map(Duration::from_micros) {
         for &sync_ms in delays {
-            let disks = Disks { sync_delay: Duration::from_millis(sync_ms), ..arguments.disks() };
+            let disks = Disks::slow(Duration::from_millis(sync_ms));
             let mut benchmark = EverydayBenchmark::start(
                 std::env::current_exe()?,
                 tools,

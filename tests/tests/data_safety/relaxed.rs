@@ -44,48 +44,32 @@ async fn a_dirty_open_is_shown_as_such_and_refused_after_a_death() {
     assert_eq!(log.matches("path=dirty reason=dirty").count(), 1, "{log}");
 }
 
-/// Simulates a power failure in which all nodes lose their newest log entries and the share loses a write.
-/// Neither the log nor the file then shows that the `relaxed` open was dirty, but its reclaim must still be
-/// refused. As a control, an open in a `strict` share must survive.
+/// The share loses a write, so the reclaim of the dirty open must be refused. The controls are a clean open,
+/// and one in a `strict` share.
 #[test(Samba, Ext4, Long)]
-async fn a_power_failure_that_takes_a_dirty_mark_costs_only_the_relaxed_opens() {
+async fn a_power_cut_of_the_site_costs_only_the_dirty_opens() {
     let mut options = pair().with_volume(SHARE, FileSystem::Ext4);
+    options.disks.lose_power = true;
     options.smbd.shares_apart.push("strict".to_owned());
     options.smbd.more_lines += "[strict]\nholdfast:durability = strict\n";
     let mut scene = Scene::start_with(Mode::Relaxed, options).await;
     let client = scene.client().await;
     let other = scene.client_of("strict").await;
-    make_file(&scene.path("file"), OLD);
+    ["file", "clean"].iter().for_each(|name| make_file(&scene.path(name), OLD));
     scene.cluster.volume(SHARE).sync().unwrap();
+    let clean = client.open("clean").await;
     let relaxed = client.open("file").await;
     let strict = other.open("file").await;
-    let mut logs = Vec::new();
-    for node in 0..scene.cluster.len() {
-        let awaited = || scene.cluster.metric(node, "holdfast_log_awaited_syncs_total");
-        let acknowledges_early = async || {
-            let before = awaited().await;
-            wait::let_pass("some canaries", Duration::from_millis(1200)).await;
-            awaited().await == before
-        };
-        wait::until!(acknowledges_early().await, "early acknowledgement");
-    }
-    for node in 0..scene.cluster.len() {
-        for file in fs::read_dir(scene.cluster.config_file(node).with_file_name("data/log")).unwrap() {
-            let path = file.unwrap().path();
-            logs.push((fs::read(&path).unwrap(), path));
-        }
-    }
+    scene.cluster.wait_until("three opens", 0, |status| status.nodes[0].opens == 3).await.unwrap();
     relaxed.write(0, NEW).await.unwrap();
 
-    scene.cluster.kill_all().unwrap();
-    scene.cluster.lose_page_cache().unwrap();
-    scene.cluster.lose_memory_dirs().unwrap();
-    logs.iter().for_each(|(contents, path)| fs::write(path, contents).unwrap());
+    scene.cluster.cut_power_of_site().unwrap();
     scene.cluster.start_all().await.unwrap();
 
     let refusal = scene.again(&client).await.reclaim(&relaxed).await.err();
     assert_eq!(refusal, Some(NtStatus::OBJECT_NAME_NOT_FOUND));
     scene.again(&other).await.reclaim(&strict).await.unwrap();
+    scene.again(&client).await.reclaim(&clean).await.unwrap();
     scene.cluster.wait_for_log(0, "path=file reason=dirty").await.unwrap();
     assert_eq!(scene.again(&client).await.open("file").await.read(0, 100).await.unwrap(), OLD);
 }

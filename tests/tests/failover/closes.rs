@@ -138,7 +138,7 @@ async fn the_leadership_follows_the_load_and_no_request_fails() {
 /// point, because the disks are slow.
 #[test(Samba, Long)]
 async fn a_client_can_open_a_file_again_before_its_close_is_committed() {
-    let disks = Disks::awaited(Duration::from_millis(100));
+    let disks = Disks::slow(Duration::from_millis(100));
     let cluster = Cluster::start(ClusterOptions { disks, ..pair() }).await.unwrap();
     let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     let lease = Lease::request(LeaseState::READ_HANDLE);

@@ -72,7 +72,7 @@ async fn the_client_of_a_process_that_dies_alone_has_its_opens_back_at_once() {
 #[test(Samba, Long)]
 async fn a_process_that_dies_while_it_disconnects_opens_loses_none() {
     // Slow disks make each change take long enough for the process to be killed in the middle of one.
-    let disks = Disks::awaited(Duration::from_millis(30));
+    let disks = Disks::slow(Duration::from_millis(30));
     let options = ClusterOptions { disks, ..pair() };
     let cluster = Cluster::start(options).await.unwrap();
     let (client, mut session, share) = new_client(&cluster, 0).await;

@@ -247,12 +247,7 @@ fn thousands_of_tree_connects_need_no_space_in_a_full_run_directory() {
         let path = cluster.share(0);
         let connects = stream::iter(0..TREE_CONNECTS).then(|_| session.tree_connect(&path));
         let last = connects.try_collect::<Vec<_>>().await.unwrap().pop().unwrap();
-        let mut opens = Vec::new();
-        while !cluster.sidecar_log(0).contains("disabling early acknowledgement") {
-            opens.push(
-                share.create(CreateRequest::durable_v2_with_lease(opens.len().to_string())).await.unwrap(),
-            );
-        }
+        let mut opens = vec![share.create(CreateRequest::durable_v2_with_lease("first")).await.unwrap()];
         cluster.kill_sidecar(0).unwrap();
         run.make_space().unwrap();
         run.fill().unwrap();

@@ -7,14 +7,13 @@ use crate::real_storage::Logged;
 /// The time between two faults. It lets the others notice the first.
 const APART: Duration = Duration::from_secs(2);
 
-/// Long enough for all nodes to acknowledge entries from memory again.
-const SETTLED: Duration = Duration::from_secs(4);
+/// Longer than a service lease.
+const LEASE: Duration = Duration::from_secs(4);
 
 /// One machine stays off. Another crashes before or after it, and boots again.
 async fn two_machines_crash(absent: usize, returning: usize) {
     for order in [[absent, returning], [returning, absent]] {
         let Logged(cluster) = &mut Logged(Cluster::start(pair()).await.unwrap());
-        wait::let_pass("the start of early acknowledgement", SETTLED).await;
         for node in order {
             cluster.crash(node).unwrap();
             wait::let_pass("the time between two crashes", APART).await;
@@ -45,16 +44,14 @@ async fn a_server_that_has_crashed_serves_without_the_other() {
     two_machines_crash(0, 1).await;
 }
 
-/// No barrier can be committed between the crashes, but the leader has every entry.
 #[test(Samba, Ci)]
 async fn the_leader_keeps_its_clients_if_both_others_crash_at_once_and_one_returns() {
     let Logged(cluster) = &mut Logged(Cluster::start(pair()).await.unwrap());
     cluster.lead(0).await.unwrap();
     let client = ConnectedClient::connect(cluster, 0).await;
     let open = client.share.create(alone("file")).await.unwrap();
-    wait::let_pass("the start of early acknowledgement", SETTLED).await;
     [1, 2].into_iter().for_each(|node| cluster.crash(node).unwrap());
-    wait::let_pass("the lease", SETTLED).await;
+    wait::let_pass("the lease", LEASE).await;
 
     timeout(super::SERVES_WITHIN, cluster.start_node(2)).await.expect("the start of the node").unwrap();
 

@@ -4,6 +4,7 @@ mod authority;
 mod majorities;
 mod nfs;
 mod outages;
+mod power_cuts;
 mod watchdog;
 
 use crate::prelude::*;

@@ -25,6 +25,9 @@ const SILENT_AFTER_HEARTBEATS: u32 = 5;
 /// clients. With a shorter timeout, the next candidate would interrupt such an election.
 const ELECTION_LEASES: u32 = 2;
 
+/// How many syncs an election waits for, one after the other: the candidate's vote, a peer's, and the result.
+const ELECTION_SYNCS: u32 = 3;
+
 /// The maximum number of times that the election timeout doubles. The timeout doubles after every second
 /// failed election, not after each one. This way, if there is a single split vote, the retry still finishes
 /// before the SMB services self-fence.
@@ -477,7 +480,11 @@ impl Table {
     /// Returns the earliest time at which this node may campaign. `better` is the number of candidates that
     /// rank above this node.
     fn turn_to_campaign(&mut self, better: u32, now: LeaseInstant) -> LeaseInstant {
-        let timeout = ELECTION_LEASES * self.timeouts.leader_lease();
+        let sync =
+            Duration::from_micros(self.able_peers(now).map(|(_, peer)| peer.sync_us).max().unwrap_or(0));
+        // A faulty peer must not be able to postpone elections for long.
+        let sync = sync.min(self.timeouts.stalled_after());
+        let timeout = ELECTION_LEASES * self.timeouts.leader_lease() + ELECTION_SYNCS * sync;
         match self.candidacy.newest_election_at {
             None => *self.candidacy.electable_since.get_or_insert(now) + timeout * better,
             Some(newest_election_at) => match self.candidacy.elections.saturating_sub(1) / 2 {

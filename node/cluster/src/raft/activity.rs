@@ -1,8 +1,8 @@
 //! Tracks whether the cluster is idle. Health checks then put less load on the disk and the network.
 //!
-//! An idle node still commits a canary (a test entry) every second. But it syncs its log and sends full-size
-//! packets only every [`IDLE_CHECK_INTERVAL`]. The node returns to the full checks as soon as an SMB server
-//! sends a request, or a check becomes overdue.
+//! An idle node commits a canary (a test entry) and sends full-size packets only every
+//! [`IDLE_CHECK_INTERVAL`]. It returns to the full checks as soon as another entry is appended, an open waits
+//! for its client, a node is absent, or a check becomes overdue.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::net::peer_stream;
 /// pause does not slow down the health checks.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 
-/// How often an idle node syncs its log, and sends a full-size probe to each peer. Being idle therefore
+/// How often an idle node commits a canary, and sends a full-size probe to each peer. Being idle therefore
 /// delays the detection of a hung disk or a wrong MTU by at most this interval.
 pub(super) const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
@@ -32,7 +32,7 @@ impl Default for Activity {
 }
 
 impl Activity {
-    /// Notes a request of an SMB server, or a sign of a fault.
+    /// Notes work for the cluster, or a sign of a fault.
     pub(super) fn note(&self) {
         *self.0.lock() = Instant::now();
     }

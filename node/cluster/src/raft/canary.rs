@@ -11,7 +11,7 @@
 //! - checks that it can make a new connection to each peer ([`Link`](super::link::Link)).
 //!
 //! A canary, sync or probe that is still pending after `stalled_after` is reported in the node's `Stalls`.
-//! While the cluster is idle, canaries are not padded, and probes and syncs are rare (`activity.rs`).
+//! While the cluster is idle, canaries are not padded, and they and the probes are rare (`activity.rs`).
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use proto::pb::raft::v1 as pb;
-use statedb::{Command, NodeId};
+use statedb::{Command, NodeId, State};
 use support::error_chain::chain;
 use support::pending::{Operation, Pending};
 use tokio::time::sleep;
@@ -40,8 +40,8 @@ use crate::identity::Identity;
 use crate::liveness::{Liveness, PeerStatus, Stalls};
 use crate::net::peer_stream::{self, PeerStreamError};
 
-/// The pause between two canaries or probes. It must be short, because cluster time advances only while
-/// entries commit (`clock.rs`).
+/// The pause between two canaries or probes. It must be short, because the timeouts of opens run only
+/// while entries commit (`clock.rs`).
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause after a failed attempt.
@@ -98,8 +98,8 @@ impl Canaries {
         future::join3(self.commit_canaries(), probes, self.note_late_checks()).await;
     }
 
-    /// Whether the cluster is idle. That is the case after some seconds in which no SMB server has sent a
-    /// request and no health check has been overdue.
+    /// Whether the cluster is idle. That is the case after some seconds without work and without a sign
+    /// of a fault.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.peers.activity().is_idle()
@@ -107,16 +107,22 @@ impl Canaries {
 
     /// Marks this node as active (not idle) whenever one of its checks is late or a peer reports a stall. Its
     /// health checks then run at their full rate. Every node must switch to the full rate, because the nodes
-    /// locate a fault by comparing which of their checks are stalled.
+    /// locate a fault by comparing which of their checks are stalled. A cluster is not idle either while an
+    /// open has a deadline.
     async fn note_late_checks(&self) {
         loop {
             sleep(INTERVAL).await;
             let is_late = |check: &Pending| check.age() >= INTERVAL;
             let has_trouble = |peer: &PeerStatus| {
-                peer.is_reachable
-                    && (peer.is_stalled || self.probes.lock().get(&peer.node.0).is_some_and(is_late))
+                !peer.is_reachable
+                    || peer.is_stalled
+                    || self.probes.lock().get(&peer.node.0).is_some_and(is_late)
             };
-            if is_late(&self.commit) || self.liveness.peers().iter().any(has_trouble) {
+            if is_late(&self.commit)
+                || !self.liveness.has_quorum()
+                || self.liveness.peers().iter().any(has_trouble)
+                || self.applied.read(State::next_deadline).is_some()
+            {
                 self.peers.activity().note();
             }
         }
@@ -138,6 +144,15 @@ impl Canaries {
             self.applied.wait_for(log_id.index).await;
             drop(canary);
             *self.applied_at.lock() = Some(Instant::now());
+            self.pause().await;
+        }
+    }
+
+    /// Waits until the next canary or probe is due.
+    async fn pause(&self) {
+        let began_at = Instant::now();
+        sleep(INTERVAL).await;
+        while self.is_idle() && began_at.elapsed() < IDLE_CHECK_INTERVAL {
             sleep(INTERVAL).await;
         }
     }
@@ -189,14 +204,7 @@ impl Canaries {
             probes.send(pb::Probe { padding: peer_stream::padding() }).await?;
             probes.next().await.ok_or(PeerStreamError::Closed)??;
             *unanswered = None;
-            let answered_at = Instant::now();
-            sleep(INTERVAL).await;
-            while self.peers.activity().is_idle()
-                && self.is_reachable(peer)
-                && answered_at.elapsed() < IDLE_CHECK_INTERVAL
-            {
-                sleep(INTERVAL).await;
-            }
+            self.pause().await;
             *unanswered = Some(pending.begin());
         }
     }
@@ -208,7 +216,7 @@ impl Canaries {
         let probes = probes.iter().filter(|(_, probe)| probe.age() >= stalled_after);
         Stalls {
             commit: self.commit.age() >= stalled_after,
-            sync: self.store.acknowledgements.syncs.age() >= stalled_after,
+            sync: self.store.sync_times.pending.age() >= stalled_after,
             probes: probes.map(|(peer, _)| *peer).collect(),
         }
     }
@@ -219,7 +227,7 @@ impl Canaries {
         let stalls = self.stalls();
         let seconds = |pending: &Pending| pending.age().as_secs();
         if stalls.sync {
-            let seconds = seconds(&self.store.acknowledgements.syncs);
+            let seconds = seconds(&self.store.sync_times.pending);
             let dir = self.store.data_dir.display();
             Some(format!("a sync of its log has not returned for {seconds} s: check the disk of {dir}"))
         } else if !self.liveness.has_quorum() || self.voting.recovery().is_some() {
@@ -264,9 +272,9 @@ impl Canaries {
 
     pub(super) fn register_metrics(&self, registry: &mut Registry) {
         let age = |pending: &Pending| ConstGauge::new(pending.age().as_secs_f64());
-        let help = "How long this node's current test commit has been pending. A test runs every second";
+        let help = "How long this node's current test commit has been pending.";
         registry.register("canary_pending_seconds", help, age(&self.commit));
         let help = "Age of the oldest Raft log entry that this node has not yet synced to disk";
-        registry.register("log_sync_pending_seconds", help, age(&self.store.acknowledgements.syncs));
+        registry.register("log_sync_pending_seconds", help, age(&self.store.sync_times.pending));
     }
 }

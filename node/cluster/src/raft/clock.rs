@@ -9,7 +9,8 @@
 //! The clock pauses while no client would be able to reclaim its open. The only effect of a pause is that
 //! deadlines are postponed. There are two cases:
 //!
-//! - If no entry commits, for whatever reason, the clock runs for another [`STEP_MAX`] and then pauses.
+//! - If no entry commits, for whatever reason, the clock runs for another [`STEP_MAX`] and then pauses. An idle
+//!   cluster commits rarely and has no deadlines, so its clock runs for [`IDLE_STEP_MAX`].
 //! - The clock pauses while no SMB service can accept clients, or while clients wait for a storage fence, a
 //!   sidecar or the storage. Such a pause lasts at most [`WITHOUT_SERVICE_MAX`].
 //!
@@ -21,11 +22,15 @@ use std::time::{Duration, Instant};
 
 use statedb::{Millis, Timestamp};
 
+use super::activity::IDLE_CHECK_INTERVAL;
 use crate::liveness::Leading;
 
 /// How far the leader's clock may run ahead of the timestamp of the newest applied entry. Test entries
 /// (canaries) are committed at shorter intervals, so the limit does not slow the clock of a healthy cluster.
 const STEP_MAX: Duration = Duration::from_millis(1500);
+
+/// [`STEP_MAX`] for an idle cluster.
+const IDLE_STEP_MAX: Duration = IDLE_CHECK_INTERVAL.saturating_add(STEP_MAX);
 
 /// The longest time for which cluster time stays paused while no SMB service is available. After that the
 /// clock resumes, so that disconnected opens eventually expire. No client waits this long to reconnect.
@@ -40,6 +45,8 @@ pub(super) struct AppliedTime {
     /// Whether clients can be served: [`statedb::State::has_service`] is true, and
     /// [`statedb::State::clients_wait`] is false.
     pub(super) has_service: bool,
+    /// Whether the cluster is idle (`activity.rs`).
+    pub(super) is_idle: bool,
 }
 
 /// The clock from which this node reads cluster time while it is the leader. It is reset for each term.
@@ -83,7 +90,8 @@ impl LeaderClock {
         let stands_still = (last.without_service_since.or(without_service_since))
             .is_some_and(|since| now.saturating_duration_since(since) < WITHOUT_SERVICE_MAX);
         let passed = if stands_still { Duration::ZERO } else { now.saturating_duration_since(last.at) };
-        let time = (last.time + passed).min(applied_time + STEP_MAX);
+        let step_max = if applied.is_idle { IDLE_STEP_MAX } else { STEP_MAX };
+        let time = (last.time + passed).min(applied_time + step_max).max(last.time);
         term.reading = Some(Reading { time, at: now.max(last.at), without_service_since });
         Timestamp(Millis::from(time).0)
     }
@@ -99,7 +107,7 @@ mod tests {
     use super::*;
 
     fn applied(time: u64, since: Instant) -> AppliedTime {
-        AppliedTime { time: Timestamp(time), since, has_service: true }
+        AppliedTime { time: Timestamp(time), since, has_service: true, is_idle: false }
     }
 
     #[test]
@@ -124,6 +132,23 @@ mod tests {
             (203_000 + HOUR, 6100, false, 7100, "no open lives for ever"),
         ] {
             let applied = AppliedTime { has_service, ..applied(newest_applied, begun) };
+            let stamp = clock.stamp(leading, applied, begun + Duration::from_millis(real));
+            assert_eq!(stamp, Timestamp(expected), "{what}");
+        }
+    }
+
+    #[test]
+    fn time_runs_between_the_rare_entries_of_an_idle_cluster() {
+        let begun = Instant::now();
+        let leading = Leading { term: 3, since: begun, caught_up: true };
+        let mut clock = LeaderClock::default();
+        for (real, newest_applied, is_idle, expected, what) in [
+            (20_000, 0, true, 20_000, "a canary"),
+            (35_000, 20_000, true, 35_000, "the first request"),
+            (45_000, 20_000, false, 35_000, "it does not commit"),
+            (46_000, 35_000, false, 36_000, "it has"),
+        ] {
+            let applied = AppliedTime { is_idle, ..applied(newest_applied, begun) };
             let stamp = clock.stamp(leading, applied, begun + Duration::from_millis(real));
             assert_eq!(stamp, Timestamp(expected), "{what}");
         }

@@ -100,6 +100,7 @@ impl Health {
         risks.extend(self.membership.reduced_quorum(self.liveness.has_quorum()));
         risks.extend(self.canaries.broken_links());
         findings.extend(risks.into_iter().map(|text| Topic::Replication.finding(text)));
+        findings.extend(self.store.slow_disk_advice().map(|text| Topic::SlowLog.finding(text)));
         findings
     }
 

@@ -11,6 +11,7 @@ use prometheus_client::registry::Registry;
 use statedb::{NodeId, State, Timestamp};
 use support::metrics::gauge;
 
+use super::activity::Activity;
 use super::clock::LeaderClock;
 use super::state_machine::AppliedState;
 use super::voting::Voting;
@@ -26,7 +27,7 @@ pub(crate) struct Leadership {
     applied: Arc<AppliedState>,
     liveness: Arc<Liveness>,
     clock: Mutex<LeaderClock>,
-    led_in: Mutex<Option<u64>>,
+    activity: Activity,
 }
 
 impl Leadership {
@@ -36,6 +37,7 @@ impl Leadership {
         voting: &Arc<Voting>,
         applied: &Arc<AppliedState>,
         liveness: &Arc<Liveness>,
+        activity: &Activity,
     ) -> Self {
         Self {
             id,
@@ -44,18 +46,13 @@ impl Leadership {
             applied: Arc::clone(applied),
             liveness: Arc::clone(liveness),
             clock: Mutex::default(),
-            led_in: Mutex::default(),
+            activity: activity.clone(),
         }
     }
 
     /// The leader, as far as this node knows.
     pub(super) fn leader(&self) -> Option<NodeId> {
         self.watched.leader()
-    }
-
-    /// The newest term in which this process is known to have been the leader.
-    pub(super) fn led_in(&self) -> Option<u64> {
-        *self.led_in.lock()
     }
 
     /// Returns the term and other details if this node is the leader, and `None` otherwise. The result may be
@@ -75,7 +72,6 @@ impl Leadership {
             // committed by earlier leaders come before that entry.
             (term, metrics.last_applied.is_some_and(|applied| applied.leader_id.term == term))
         };
-        *self.led_in.lock() = Some(term);
         let since = self.clock.lock().leads_in(term, Instant::now());
         Some(Leading { term, since, caught_up })
     }
@@ -105,7 +101,7 @@ impl Leadership {
 
     /// The cluster time for an entry that this leader appends now.
     pub(super) fn stamp(&self, leading: Leading) -> Timestamp {
-        let newest_applied = self.applied.newest_time();
+        let newest_applied = self.applied.newest_time(self.activity.is_idle());
         self.clock.lock().stamp(leading, newest_applied, Instant::now())
     }
 

@@ -1,6 +1,5 @@
 //! Starts and stops a node: its stores, openraft, the liveness thread, and its tasks.
 
-use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,25 +9,23 @@ use anyhow::{Context, anyhow};
 use futures::future::BoxFuture;
 use openraft::SnapshotPolicy;
 use statedb::store::applied::AppliedStore;
-use statedb::store::election::{self, ElectionStore};
-use statedb::store::tail::{LeftTail, Tail, Writer};
-use statedb::store::{StoreError, directory, log};
+use statedb::store::election::ElectionStore;
+use statedb::store::{directory, log, migration};
 use statedb::{ClusterVersion, Limits, LogId, Millis, NodeId, RemediationLimit, SettingsChange};
 use support::tasks::{self, spawn_until};
-use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::base::Base;
 use super::convert::{self, encode_payload};
 use super::leadership::Leadership;
-use super::log_storage::LogStorage;
+use super::log_storage::{LogStorage, until_synced};
 use super::logged_membership::LoggedMembership;
 use super::message_checks::MessageChecks;
 use super::network::Peers;
 use super::node::RaftNode;
 use super::purge::{LogLimits, Purger};
-use super::recovery::{self, Recoverer};
+use super::recovery::Recoverer;
 use super::start_error::StartError;
 use super::state_machine::{Observer, Raft, StateMachine};
 use super::store::Store;
@@ -75,8 +72,7 @@ pub struct RaftNodeConfig {
     pub transport: Transport,
     /// The directory for the log and the stored state.
     pub data_dir: PathBuf,
-    /// A directory in a file system in memory (tmpfs), for the newest entries of the log. Without it, this
-    /// node acknowledges entries only when they are synced.
+    /// The directory in which release 0.4.0 may have left the newest entries of the log.
     pub memory_dir: Option<PathBuf>,
     /// The size limits of the log.
     pub log_limits: LogLimits,
@@ -152,10 +148,8 @@ impl RaftNodeConfig {
             members.nodes.entry(self.id.0).and_modify(|own| own.standing = Standing::Regular);
             let membership = convert::membership(&members).expect("the voter is a node");
             let payload = encode_payload(&Payload::Membership(membership));
-            let (done, synced) = oneshot::channel();
             let first = log::Entry { position: LogId { term: 0, index: 0 }, payload };
-            log.append(vec![first], Box::new(move |result| drop(done.send(result))))?;
-            synced.await.expect("the log calls each callback")?;
+            until_synced(|on_synced| log.append([first], on_synced)).await?;
             voting.remember().await?;
         }
         let data_dir = self.data_dir.clone();
@@ -191,21 +185,19 @@ impl RaftNode {
         // could otherwise lose its lease during the load.
         let liveness = Liveness::start(identity.clone(), &config.transport, Arc::clone(&config.lease));
         let liveness = Arc::new(liveness.context("cannot start the liveness thread")?);
-        let OpenedStores { log, state_machine, voting, tail } = {
+        let OpenedStores { log, state_machine, voting } = {
             let RaftNodeConfig { data_dir, memory_dir, limits, observers, .. } = config.clone();
             let identity = identity.clone();
             os::run_blocking(move || open(data_dir, memory_dir, limits, &identity, observers)).await?
         };
         config.enter(stored, &identity.members.now(), &log, &voting).await?;
-        let election = || Arc::clone(voting.store());
-        let peers = Peers::new(&identity, &config.transport, PEER_TIMEOUT, election(), Arc::clone(&liveness));
-        recovery::settle_votes(identity.id, &voting, &peers).await?;
+        let election = Arc::clone(voting.store());
+        let peers = Peers::new(&identity, &config.transport, PEER_TIMEOUT, election, Arc::clone(&liveness));
 
         let applied = state_machine.shared();
         let log = Arc::new(log);
         let weak_log = Arc::downgrade(&log);
-        let log_storage =
-            LogStorage::new(log, state_machine.clone(), election(), tail, peers.activity().clone()).await?;
+        let log_storage = LogStorage::new(log, state_machine.clone(), peers.activity().clone()).await?;
         let store = Store {
             data_dir: config.data_dir.clone(),
             first_limits: config.limits,
@@ -213,7 +205,6 @@ impl RaftNode {
             log: weak_log,
             last_position: Arc::clone(&log_storage.last),
             sync_times: Arc::clone(&log_storage.sync_times),
-            acknowledgements: Arc::clone(&log_storage.acknowledgements),
         };
         let openraft =
             start_openraft(&config, &identity, peers.clone(), log_storage, state_machine.clone()).await?;
@@ -223,7 +214,14 @@ impl RaftNode {
             Watched::start(&openraft, identity.members.clone(), Arc::clone(&liveness), stop.clone());
         let voting = Arc::new(voting);
         let base = Base {
-            leadership: Arc::new(Leadership::new(config.id, &watched, &voting, &applied, &liveness)),
+            leadership: Arc::new(Leadership::new(
+                config.id,
+                &watched,
+                &voting,
+                &applied,
+                &liveness,
+                peers.activity(),
+            )),
             membership: LoggedMembership { watched: watched.clone(), identity: identity.clone() },
             checks: MessageChecks {
                 identity: identity.clone(),
@@ -257,10 +255,8 @@ impl RaftNode {
         tasks::spawn_lasting("progress", base.liveness.report_progress());
         let first = SettingsChange::Set { timing: config.timing.into(), limits: config.limits, remediation };
         spawn_until(stop, "settings", Arc::clone(&self.settings_changes).propose_settings(first));
-        spawn_until(stop, "recovery", Recoverer::new(base, &self.elections, &self.snapshots).participate());
+        spawn_until(stop, "recovery", Recoverer::new(base, &self.snapshots).participate());
         spawn_until(stop, "compare-starts", Arc::clone(&self.starts).compare_starts());
-        spawn_until(stop, "early-acknowledgement", Arc::clone(&self.early_acknowledgement).run());
-        spawn_until(stop, "stalled-elections", Arc::clone(&self.elections).end_stalled_elections());
         spawn_until(stop, "purge-log", Purger::new(base, config.log_limits, state_machine).keep_log_short());
         spawn_until(stop, "membership", Arc::clone(&self.membership_changes).advance_membership());
         spawn_until(stop, "discovery", Arc::clone(&self.discovery).discover(config.nodes.clone()));
@@ -290,16 +286,7 @@ impl RaftNode {
     pub async fn shutdown(&self) {
         self.stop.cancel();
         if let Err(error) = self.base.openraft.shutdown().await {
-            return warn!(%error, "Raft did not stop cleanly");
-        }
-        // Raft has stopped, so there will be no more votes or log entries. Sync the existing ones and record
-        // a clean shutdown, so that the node needs no recovery if the machine crashes later.
-        let stopped = async {
-            self.early_acknowledgement.stop().await?;
-            self.base.voting.write(ElectionStore::stop).await
-        };
-        if let Err(error) = stopped.await {
-            warn!(%error, "failed to sync the last votes and entries at shutdown");
+            warn!(%error, "Raft did not stop cleanly");
         }
     }
 }
@@ -337,10 +324,9 @@ pub(super) struct OpenedStores {
     pub(super) log: LogStore,
     pub(super) state_machine: StateMachine,
     pub(super) voting: Voting,
-    pub(super) tail: Option<Tail>,
 }
 
-/// Opens the stores in the data directory, and the tail of the log in `memory_dir`.
+/// Opens the stores in the data directory.
 pub(super) fn open(
     data_dir: PathBuf,
     memory_dir: Option<PathBuf>,
@@ -354,27 +340,17 @@ pub(super) fn open(
     state_digest::check(&data_dir)?;
     // Open the log first: if another process uses the directory, the log gives the clearest error.
     let log = LogStore::open(&data_dir.join("log"))?;
-    let boot = os::boot_id().context(cannot("read the machine's boot id for", &data_dir))?;
-    let left = unless_full(memory_dir.as_deref().map(LeftTail::open))?;
-    if let Some(dir) = memory_dir.as_deref() {
-        make_private(dir);
-    }
-    let log_is_restored = match &left {
-        Some(left) => {
-            left.restore(Writer { boot, nonce: election::newest_start(&data_dir)?.nonce() }, &log)?
-        }
-        None => false,
-    };
+    migration::complete(identity.id, &data_dir, memory_dir.as_deref(), support::os::boot_id(), &log)?;
     let applied = AppliedStore::open(&data_dir)?;
     let log_state = log.state()?;
     let state_machine = StateMachine::load(applied.load()?, applied, limits, identity, &log_state, observers)
         .map_err(StartError::State)?;
     identity.supports(identity.timeouts.version()).map_err(|too_old| StartError::State(anyhow!(too_old)))?;
-    let election = ElectionStore::open(&data_dir, boot, rand::random(), &log_state, log_is_restored)?;
-    let voting = recovery::voting_at_start(election, identity.peers());
-    let writer = Writer { boot, nonce: voting.store().start().nonce() };
-    let tail = unless_full(left.map(|left| left.replace(writer)))?;
-    Ok(OpenedStores { log, state_machine, voting, tail })
+    let election = ElectionStore::open(&data_dir, rand::random(), &log_state, !identity.peers().is_empty())?;
+    if election.is_copy() {
+        warn!(path = %data_dir.display(), "the data directory is a copy, and may be outdated; resyncing from the leader");
+    }
+    Ok(OpenedStores { log, state_machine, voting: Voting::new(election, identity.peers()) })
 }
 
 /// Removes all permissions of group and others, even from an existing directory. The log contains user names,
@@ -389,17 +365,6 @@ fn make_private(dir: &Path) {
     });
     if let Err(error) = made {
         warn!(path = %dir.display(), %error, "other users may read this directory; run `chmod 700` on it");
-    }
-}
-
-/// Turns ENOSPC into `None`: a node whose `memory_dir` is full runs as if it had no `memory_dir`.
-fn unless_full<T>(opened: Option<Result<T, StoreError>>) -> Result<Option<T>, StoreError> {
-    match opened.transpose() {
-        Err(StoreError::Io { path, source, .. }) if source.kind() == io::ErrorKind::StorageFull => {
-            warn!(path = %path.display(), "memory_dir is full; disabling early acknowledgement");
-            Ok(None)
-        }
-        opened => opened,
     }
 }
 

@@ -47,6 +47,7 @@ impl LoggedMembership {
     }
 
     /// Whether all nodes are voters, and no change is in progress.
+    #[cfg(test)]
     pub(crate) fn all_nodes_vote(&self) -> bool {
         self.voters() == Voters::of(self.identity.nodes())
     }

@@ -623,7 +623,7 @@ mod tests {
     /// Builds the `Peers` of node 1, given the ids and addresses of the other nodes.
     fn peers(others: impl IntoIterator<Item = (u64, String)>) -> (tempfile::TempDir, Peers) {
         let dir = tempfile::tempdir().unwrap();
-        let election = ElectionStore::open(dir.path(), 0, 0, &LogState::default(), false).unwrap();
+        let election = ElectionStore::open(dir.path(), 0, &LogState::default(), false).unwrap();
         let identity = identity_among(others);
         let lease = Arc::new(ServiceLease::default());
         let silence_max = identity.timeouts.now().leader_lease();

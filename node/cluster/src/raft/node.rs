@@ -17,6 +17,7 @@ use super::base::Base;
 use super::canary::Canaries;
 use super::discovery::Discovery;
 use super::disk_space::DiskSpace;
+use super::elections::Elections;
 use super::forced_quorum::ForcedQuorum;
 use super::hand_over::HandOver;
 use super::health::Health;
@@ -25,11 +26,8 @@ use super::membership::MembershipChanges;
 use super::peer_client::PeerClient;
 use super::propose::{Answer, Proposals};
 use super::recovery::confirmations::Confirmations;
-use super::recovery::early_acknowledgement::EarlyAcknowledgement;
-use super::recovery::elections::Elections;
 use super::recovery::formation::Formation;
 use super::recovery::starts::Starts;
-use super::revocations::Revocations;
 use super::settings_changes::SettingsChanges;
 use super::snapshot::Snapshots;
 use super::state_machine::AppliedState;
@@ -63,7 +61,6 @@ pub struct RaftNode {
     /// Serves the streams that peers open.
     pub stream_server: Arc<StreamServer>,
     pub(crate) proposals: Arc<Proposals>,
-    pub(crate) revocations: Revocations,
     pub(crate) disk_space: Arc<DiskSpace>,
     pub(super) elections: Arc<Elections>,
     pub(super) snapshots: Arc<Snapshots>,
@@ -71,7 +68,6 @@ pub struct RaftNode {
     pub(super) formation: Arc<Formation>,
     pub(super) starts: Arc<Starts>,
     pub(super) confirmations: Confirmations,
-    pub(super) early_acknowledgement: Arc<EarlyAcknowledgement>,
     pub(crate) base: Base,
     peer_client: PeerClient,
     /// Ends the tasks of this node.
@@ -99,13 +95,11 @@ impl RaftNode {
             forced_quorum: ForcedQuorum::new(&base),
             settings_changes: Arc::new(SettingsChanges::new(&base, &proposals)),
             stream_server: Arc::new(StreamServer::new(&base, &proposals)),
-            revocations: Revocations::new(&base, &proposals),
             disk_space: Arc::new(DiskSpace::new(&base)),
             discovery: Arc::new(Discovery::new(&base)),
             formation: Arc::new(Formation::new(&base)),
-            starts: Arc::new(Starts::new(&base, &elections)),
+            starts: Arc::new(Starts::new(&base)),
             confirmations: Confirmations::new(&base, &proposals),
-            early_acknowledgement: Arc::new(EarlyAcknowledgement::new(&base)),
             peer_client: PeerClient { peers: base.peers.clone(), liveness: Arc::clone(&base.liveness) },
             stop,
             proposals,

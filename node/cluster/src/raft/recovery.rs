@@ -1,18 +1,23 @@
-//! Recovery of a node that may have lost votes or entries. See `docs/internals/consensus.md`.
+//! Rebuilds a node whose data directory is empty or stale. Meanwhile Raft runs, but the node is non-voting: it
+//! accepts no vote request, entry or snapshot.
 //!
-//! [`rule`] makes the decisions. This module exchanges the recovery requests with peers, and carries out the
-//! decisions. Meanwhile Raft runs, but the node is non-voting: it accepts no vote request, entry or snapshot.
+//! The leader commits a barrier (a no-op log entry) without the help of this node, which then installs a
+//! snapshot that includes the barrier. The barrier was acknowledged by a quorum, and at that time no member of
+//! the quorum had voted in a term later than the leader's. Therefore:
+//!
+//! - The leader has every entry that was committed with this node's acknowledgement.
+//! - A vote that this node has forgotten cannot elect a leader. The candidate that got the vote also needs a
+//!   vote from a member of the quorum that acknowledged the barrier. No member voted for the candidate before
+//!   the barrier, because that member would then not have acknowledged the barrier. After the barrier, each
+//!   member refuses the candidate, because the candidate's log lacks the barrier.
+//!
+//! `tests/raft-model` checks this argument.
 
 pub(super) mod confirmations;
-pub(super) mod early_acknowledgement;
-pub(super) mod elections;
 pub(super) mod formation;
-mod rule;
 pub(super) mod starts;
-#[cfg(test)]
-mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,16 +25,10 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use openraft::type_config::alias::SnapshotOf;
 use proto::pb::raft::v1 as pb;
-use statedb::state::TERMS_SKIPPED_AFTER_LOSS;
-use statedb::store::StoreError;
-use statedb::store::election::{ElectionStore, LostState};
 use statedb::{LogId, NodeId, State};
-use tokio::time::Instant;
 use tonic::Status;
 use tracing::{info, warn};
 
-use self::elections::{Elections, cast_vote};
-use self::rule::{Decision, Recovery, Response, Unusable};
 use super::base::Base;
 use super::convert::state_log_id;
 use super::network::{self, Peers};
@@ -46,11 +45,6 @@ use crate::settings::CurrentTimeouts;
 /// timeout of a proposal, plus an allowance for the network.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// How long startup after a machine crash waits for a leader to commit a barrier. This is shorter than
-/// [`CONFIRM_TIMEOUT`], because the node cannot serve while it waits. If there is no leader, the peers
-/// usually respond at once, or are down.
-const CONFIRM_AT_START_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// The pause before a recovering node queries all its peers again.
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -65,12 +59,6 @@ const COPY_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The peers' responses to one round of `Confirm` requests, keyed by node id. The value is `None` for a peer
 /// that is unreachable.
 type Round = BTreeMap<u64, Option<pb::ConfirmResponse>>;
-
-/// The initial voting state of a node, derived from its election store.
-pub(super) fn voting_at_start(store: ElectionStore, peers: BTreeSet<u64>) -> Voting {
-    let is_intact = rule::has_all_entries(store.forgotten());
-    Voting::new(store, is_intact, peers)
-}
 
 /// Asks all peers to commit a barrier (a no-op log entry), which only a leader can do. If a peer succeeds,
 /// returns only that peer's response. Otherwise returns all responses. `term` is the term of this node's
@@ -106,35 +94,8 @@ fn waiting(round: &Round) -> RecoveryStatus {
     RecoveryStatus::Waiting { silent: peers(Option::is_none), recovering }
 }
 
-/// Makes it safe to vote again after a machine crash, which may have erased this node's newest votes. Called
-/// before Raft starts.
-///
-/// If a leader can commit an entry without this node, the lost votes are harmless. This node then keeps its
-/// term, because a higher term would depose that leader. Otherwise, to avoid voting twice in one term, it
-/// skips all terms in which it may have voted. These are the terms that it had reserved on disk.
-pub(super) async fn settle_votes(id: u64, voting: &Voting, peers: &Peers) -> Result<(), StoreError> {
-    if voting.store().forgotten() != LostState::Votes {
-        return Ok(());
-    }
-    let term = voting.store().vote().map_or(0, |vote| vote.term);
-    let round = tokio::time::timeout(CONFIRM_AT_START_TIMEOUT, request_barrier(peers, term)).await;
-    match round.unwrap_or_default().into_iter().find(|(_, response)| has_barrier(response)) {
-        Some((leader, _)) => info!(node_id = leader, "the machine has crashed; following the current leader"),
-        None => {
-            let vote = voting.store().vote_beyond_forgotten(id);
-            info!(
-                term = vote.term,
-                "the machine has crashed and there is no leader; skipping the reserved terms"
-            );
-            voting.write(move |store| store.save_vote(vote)).await?;
-        }
-    }
-    voting.write(ElectionStore::remember).await
-}
-
 /// The task that restores the right to vote after this node has lost votes or entries.
 pub(super) struct Recoverer {
-    id: NodeId,
     timeouts: CurrentTimeouts,
     openraft: Raft,
     watched: Watched,
@@ -142,14 +103,12 @@ pub(super) struct Recoverer {
     peers: Peers,
     voting: Arc<Voting>,
     liveness: Arc<Liveness>,
-    elections: Arc<Elections>,
     snapshots: Arc<Snapshots>,
 }
 
 impl Recoverer {
-    pub(super) fn new(base: &Base, elections: &Arc<Elections>, snapshots: &Arc<Snapshots>) -> Self {
+    pub(super) fn new(base: &Base, snapshots: &Arc<Snapshots>) -> Self {
         Self {
-            id: NodeId(base.identity.id),
             timeouts: base.identity.timeouts.clone(),
             openraft: base.openraft.clone(),
             watched: base.watched.clone(),
@@ -157,7 +116,6 @@ impl Recoverer {
             peers: base.peers.clone(),
             voting: Arc::clone(&base.voting),
             liveness: Arc::clone(&base.liveness),
-            elections: Arc::clone(elections),
             snapshots: Arc::clone(snapshots),
         }
     }
@@ -185,9 +143,7 @@ impl Recoverer {
 
     /// Repeats recovery rounds until this node may participate.
     async fn recover(&self) {
-        let mut recovery = Recovery::default();
-        let began = Instant::now();
-        while let Err(status) = self.run_round(&mut recovery, began).await {
+        while let Err(status) = self.run_round().await {
             let has_failed = matches!(status, RecoveryStatus::Failed { .. });
             if has_failed {
                 warn!("{status}");
@@ -199,47 +155,34 @@ impl Recoverer {
         }
     }
 
-    async fn run_round(&self, recovery: &mut Recovery, began: Instant) -> Result<(), RecoveryStatus> {
+    async fn run_round(&self) -> Result<(), RecoveryStatus> {
         let applied = self.applied.read(State::applied).map(|applied| applied.index);
         let round = request_barrier(&self.peers, self.watched.term()).await;
-        let responses = round.iter().map(|(&peer, response)| {
-            let response = match *response {
-                Some(pb::ConfirmResponse { committed: Some(barrier), .. }) => {
-                    Response::Barrier(barrier.into())
-                }
-                Some(pb::ConfirmResponse { start, last, synced, led_in, leads, needs_leader, .. }) => {
-                    let [last, synced] = [last, synced].map(|entry| entry.map(LogId::from));
-                    Response::Report { start, last, synced, led_in, leads, needs_leader }
-                }
-                None => {
-                    Response::Unreachable { by_all: !self.liveness.is_reachable_from_some_node(NodeId(peer)) }
-                }
-            };
-            (peer, response)
-        });
-        let decision =
-            recovery.decide(&self.elections.own_state(), applied, &responses.collect(), began.elapsed());
-        let recovered = match decision {
-            Decision::Wait | Decision::Confirm => return Err(waiting(&round)),
-            Decision::Rebuild { leader, barrier } => self.rebuild(leader, barrier, applied).await,
-            Decision::Resume { exclude, oldest_log } => self.resume(exclude, oldest_log).await,
-        };
-        recovered.map_err(|reason| RecoveryStatus::Failed { reason })
+        let barrier = round.iter().find_map(|(peer, response)| Some((*peer, (*response)?.committed?.into())));
+        match barrier {
+            // This node may have applied entries that the cluster has never committed, and openraft installs
+            // only a later snapshot. The leader's log will get there, because each round adds a barrier.
+            Some((leader, barrier @ LogId { index, .. })) if applied < Some(index) => {
+                self.rebuild(leader, barrier).await.map_err(|reason| RecoveryStatus::Failed { reason })
+            }
+            _ => Err(waiting(&round)),
+        }
     }
 
-    /// Carries out [`Decision::Rebuild`].
-    async fn rebuild(&self, leader: u64, barrier: LogId, applied: Option<u64>) -> Result<(), String> {
+    /// Installs a snapshot of `leader` that includes `barrier`, and lets this node participate.
+    async fn rebuild(&self, leader: u64, barrier: LogId) -> Result<(), String> {
         let (vote, snapshot) = self.copy_state(leader).await.map_err(|status| status.message().to_owned())?;
-        let last = snapshot.meta.last_log_id.as_ref().map(state_log_id);
+        if snapshot.meta.last_log_id.as_ref().map(state_log_id) < Some(barrier) {
+            return Err("the snapshot lacks a committed entry".to_owned());
+        }
         let own_vote = self.watched.vote();
-        rule::check_snapshot(last, barrier, applied, own_vote > vote).map_err(|unusable| match unusable {
-            Unusable::LacksBarrier => "the snapshot lacks a committed entry".to_owned(),
-            Unusable::Diverged => format!(
+        if own_vote > vote {
+            return Err(format!(
                 "the data directory has data that the cluster does not know (term {}); move the directory \
                  away and start this node with an empty one",
                 own_vote.leader_id.term
-            ),
-        })?;
+            ));
+        }
         let installed = self.openraft.install_full_snapshot(vote, snapshot).await;
         if installed.map_err(|error| error.to_string())?.vote != vote {
             return Err("another leader was elected meanwhile".to_owned());
@@ -262,29 +205,5 @@ impl Recoverer {
         let status = |records| Some(RecoveryStatus::Copying { from: NodeId(leader), records });
         let progress = |records| drop(self.voting.status.send_replace(status(records)));
         self.snapshots.receive(&Caller::node(leader), &mut chunks, progress).await
-    }
-
-    /// Carries out [`Decision::Resume`].
-    pub(super) async fn resume(&self, excluded: Vec<u64>, oldest_log: Option<LogId>) -> Result<(), String> {
-        for peer in excluded.iter().copied() {
-            let written = self.voting.write(move |store| store.exclude(peer)).await;
-            written.map_err(|error| error.to_string())?;
-        }
-        // Cast a vote in a new term, higher than every term in which this node may have voted. The node then
-        // cannot vote in those terms again. It must vote for itself. If it voted for a peer, that peer would
-        // adopt the vote without having campaigned, and could then become the leader with the help of an
-        // older vote.
-        let beyond = self.voting.store().vote_beyond_forgotten(self.id.0);
-        let term = beyond.term.saturating_add(TERMS_SKIPPED_AFTER_LOSS);
-        let vote = Vote::new(term, beyond.voted_for);
-        let response =
-            cast_vote(&self.openraft, vote, oldest_log).await.map_err(|error| error.to_string())?;
-        if !response.vote_granted {
-            return Err(format!("this node's vote {} is beyond the reserved terms", response.vote));
-        }
-        self.voting.elect_from(oldest_log).await.map_err(|error| error.to_string())?;
-        let newest = oldest_log.map_or(0, |newest| newest.index);
-        info!(newest, ?excluded, "recovered without a leader; voting only for up-to-date candidates");
-        Ok(())
     }
 }

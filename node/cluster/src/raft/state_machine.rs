@@ -29,7 +29,6 @@ use support::tasks;
 use tokio::sync::{broadcast, watch};
 use tracing::trace;
 
-use super::acknowledge;
 use super::checkpoint::{Checkpoint, Checkpoints, HISTORY};
 use super::clock::AppliedTime;
 use super::convert::{self, state_log_id};
@@ -152,12 +151,6 @@ struct Machine {
     /// newest entry, and is 0 if unknown. The value changes when cluster time pauses, or when a wall clock is
     /// adjusted.
     unix_origin_ms: u64,
-    /// See [`AppliedState::newest_synced`].
-    newest_synced: Option<statedb::LogId>,
-    /// The revocations of client caching that a quorum may not have synced yet ([`super::revocations`]). Each
-    /// key is the inode of a file, or `None` if it is not known which files are affected. The value is the
-    /// index of the newest entry that revoked caching of that file or of one of its streams.
-    unsynced_revocations: BTreeMap<Option<u64>, u64>,
 }
 
 impl AppliedState {
@@ -186,29 +179,13 @@ impl AppliedState {
     }
 
     /// The newest applied cluster time, and when this node reached it.
-    pub(super) fn newest_time(&self) -> AppliedTime {
+    pub(super) fn newest_time(&self, is_idle: bool) -> AppliedTime {
         let machine = self.machine();
         AppliedTime {
             time: machine.state.now(),
             since: machine.time_since,
             has_service: machine.state.has_service() && !machine.state.clients_wait(),
-        }
-    }
-
-    /// Looks for revocations of client caching, in the entries up to `index`, that a power failure could
-    /// still undo. Returns the log index up to which a quorum must sync to prevent that, or `None` if there
-    /// are none. If `file` is given, revocations for other files are ignored. The entry at `index` counts as
-    /// a revocation until this node has applied it.
-    pub(super) fn unsynced_revocation(&self, index: u64, file: Option<statedb::FileKey>) -> Option<u64> {
-        let machine = self.machine();
-        let unsynced = &machine.unsynced_revocations;
-        let newest = match file {
-            Some(file) => unsynced.get(&Some(file.inode)).or(unsynced.get(&None)),
-            None => unsynced.values().max(),
-        };
-        match machine.state.applied().is_some_and(|applied| applied.index >= index) {
-            true => newest.map(|revocation| index.min(*revocation)),
-            false => Some(index),
+            is_idle,
         }
     }
 
@@ -218,11 +195,6 @@ impl AppliedState {
         while matches!(self.machine.try_write(), Err(TryLockError::WouldBlock)) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-    }
-
-    /// The newest entry that this node has applied, and that no node acknowledges before it has synced it.
-    pub(super) fn newest_synced(&self) -> Option<statedb::LogId> {
-        self.machine().newest_synced
     }
 
     /// Whether an incarnation is up.
@@ -331,7 +303,6 @@ impl StateMachine {
             own_requests: OwnRequests::default(),
         });
         let state_machine = Self { shared, checkpoints: Arc::new(Checkpoints::new(store, next_index)) };
-        state_machine.shared.read(|state| state_machine.note_persistent(state));
         Ok(state_machine)
     }
 
@@ -361,14 +332,6 @@ impl StateMachine {
         // half-applied entry, which a restart would not replay.
         let take = || self.shared.machine.read().expect("no entry has panicked").checkpoint();
         self.checkpoints.write(|| (!self.checkpoints.cover(index)).then(take)).await.map(drop)
-    }
-
-    /// Sets a flag if `state` contains persistent opens. The flag makes the log sync all entries before it
-    /// acknowledges them.
-    fn note_persistent(&self, state: &State) {
-        if state.opens().any(|open| open.description.must_be_on_disk()) {
-            self.checkpoints.status.note_persistent();
-        }
     }
 
     /// Fails if an entry raises the cluster version beyond what this release supports, because this release
@@ -434,11 +397,7 @@ impl StateMachine {
     /// Applies one entry. Returns the outcome if the entry is a command.
     fn apply_entry(&self, machine: &mut Machine, entry: Entry, effects: &mut Effects) -> Option<Outcome> {
         let log_id = state_log_id(&entry.log_id);
-        let is_synced = acknowledge::always_waits_for_disk(&entry.payload);
-        if is_synced {
-            machine.newest_synced = Some(log_id);
-        }
-        let outcome = match entry.payload {
+        match entry.payload {
             Payload::Blank => {
                 machine.state.skip(log_id);
                 None
@@ -449,15 +408,7 @@ impl StateMachine {
                 None
             }
             Payload::Normal(proposed) => Some(self.apply_command(machine, log_id, proposed, effects)),
-        };
-        let revoked = machine.state.take_revocations();
-        match is_synced {
-            true => machine.unsynced_revocations.clear(),
-            false => machine
-                .unsynced_revocations
-                .extend(revoked.iter().map(|file| (Some(file.inode), log_id.index))),
         }
-        outcome
     }
 
     fn apply_command(
@@ -467,12 +418,6 @@ impl StateMachine {
         proposed: Arc<Proposed>,
         effects: &mut Effects,
     ) -> Outcome {
-        // Record that persistent opens may exist. The log storage already records this when it appends such
-        // an entry. That is not enough after a restart, because entries are then replayed without being
-        // appended again.
-        if acknowledge::makes_persistent(&proposed.command) {
-            self.checkpoints.status.note_persistent();
-        }
         let outcome = machine.state.apply(log_id, proposed.at, &proposed.command);
         trace!(%log_id, command = ?proposed.command, %outcome, "applied");
         if proposed.command == Command::ComputeDigest {
@@ -556,9 +501,6 @@ impl SnapshotState {
 
 impl Machine {
     fn new(state: State, history: ReplicatedHistory, membership: StoredMembership) -> Self {
-        // We cannot tell from a loaded state whether its newest entries revoked any client's caching. To be
-        // safe, record an unsynced revocation for all files (the key `None`).
-        let unsynced_revocations = state.applied().map(|applied| (None, applied.index)).into_iter().collect();
         Self {
             state,
             history,
@@ -566,8 +508,6 @@ impl Machine {
             settings_index: None,
             time_since: Instant::now(),
             unix_origin_ms: 0,
-            newest_synced: None,
-            unsynced_revocations,
         }
     }
 
@@ -596,12 +536,7 @@ impl Machine {
         let state = State::from_records(limits, records)
             .with_context(|| format!("the stored state in {path} is incomplete"))?;
         let membership = convert::stored_membership_from_pb(membership).with_context(undecodable)?;
-        let newest_synced = meta.newest_synced.map(Into::into);
-        Ok(Self {
-            unix_origin_ms: meta.unix_origin_ms,
-            newest_synced,
-            ..Self::new(state, history, membership)
-        })
+        Ok(Self { unix_origin_ms: meta.unix_origin_ms, ..Self::new(state, history, membership) })
     }
 
     /// The incarnations that are up, at most one for each node.
@@ -624,7 +559,7 @@ impl Machine {
             next_event: self.state.next_event(),
             membership: Some(convert::stored_membership_to_pb(&self.membership)),
             unix_origin_ms: self.unix_origin_ms,
-            newest_synced: self.newest_synced.map(Into::into),
+            newest_synced: None,
         };
         Checkpoint { meta, state: self.state.snapshot(), history: self.history.clone() }
     }
@@ -668,13 +603,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         snapshot: SnapshotState,
     ) -> io::Result<()> {
         let limits = self.shared.read(State::limits);
-        let state_machine = self.clone();
         // Prepare the state on a blocking thread, because this iterates over all opens in the cluster.
-        let building = os::run_blocking(move || {
-            let (state, history) = snapshot.into_state(limits)?;
-            state_machine.note_persistent(&state);
-            Ok::<_, io::Error>((state, history))
-        });
+        let building = os::run_blocking(move || snapshot.into_state(limits));
         let (state, history) = tasks::supervised("install-snapshot", building).await?;
         let applied = state.applied();
         let next_event = state.next_event();

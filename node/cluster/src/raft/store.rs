@@ -11,9 +11,8 @@ use prometheus_client::registry::Registry;
 use statedb::store::StoreError;
 use statedb::{Limits, LogId};
 use support::metrics::gauge;
-use tokio::sync::oneshot;
 
-use super::acknowledge::Acknowledgements;
+use super::log_storage::until_synced;
 use super::store_status;
 use super::sync_time::SyncTimes;
 use crate::os::LogStore;
@@ -28,7 +27,6 @@ pub struct Store {
     pub(super) log: Weak<LogStore>,
     pub(super) last_position: Arc<Mutex<Option<LogId>>>,
     pub(super) sync_times: Arc<SyncTimes>,
-    pub(super) acknowledgements: Arc<Acknowledgements>,
 }
 
 impl Store {
@@ -39,17 +37,19 @@ impl Store {
         let Some(log) = self.log.upgrade() else {
             return self.status.failure().map_or(Ok(()), |failure| Err(failure.clone()));
         };
-        let (done, synced) = oneshot::channel();
-        log.sync(Box::new(move |result| drop(done.send(result))))?;
-        drop(log);
-        let synced = synced.await.expect("the log calls each callback");
-        synced.map(drop).inspect_err(|error| _ = self.status.fail(error.clone()))
+        let synced = until_synced(move |on_synced| log.sync(on_synced)).await;
+        synced.inspect_err(|error| _ = self.status.fail(error.clone()))
     }
 
     /// The duration of the longest recent sync of the log, including the time that a sync in progress has
     /// taken so far.
     pub fn sync_time(&self) -> Duration {
-        self.sync_times.longest().max(self.acknowledgements.syncs.age())
+        self.sync_times.longest().max(self.sync_times.pending.age())
+    }
+
+    /// What this node's disk costs its clients, if the disk is slow.
+    pub(super) fn slow_disk_advice(&self) -> Option<String> {
+        self.sync_times.advice(&self.data_dir)
     }
 
     /// Whether the disk of this node has too little space for new opens.

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 
 use statedb::store::StoreError;
 
@@ -10,8 +10,6 @@ use statedb::store::StoreError;
 #[derive(Debug, Default)]
 pub(super) struct StoreStatus {
     failure: OnceLock<StoreError>,
-    /// Whether there may be persistent opens. Once true, it stays so until the process ends.
-    has_persistent: AtomicBool,
     /// Whether the disk has too little space for new opens; see [`super::disk_space`].
     pub(super) lacks_space: AtomicBool,
 }
@@ -32,15 +30,5 @@ impl StoreStatus {
     /// Fails if a store has failed.
     pub(super) fn check(&self) -> io::Result<()> {
         self.failure().map_or(Ok(()), |error| Err(io::Error::other(error.clone())))
-    }
-
-    /// Notes that there may be persistent opens.
-    pub(super) fn note_persistent(&self) {
-        self.has_persistent.store(true, Ordering::Relaxed);
-    }
-
-    /// Whether there may be persistent opens.
-    pub(super) fn has_persistent(&self) -> bool {
-        self.has_persistent.load(Ordering::Relaxed)
     }
 }

@@ -23,7 +23,6 @@ use super::bounds::Known;
 use super::message_checks::MessageChecks;
 use super::propose::Proposals;
 use super::state_machine::Raft;
-use super::store::Store;
 use super::types::TypeConfig;
 use super::voting::{IS_RECOVERING, Voting};
 use super::{ProposeError, convert, own_requests};
@@ -51,7 +50,6 @@ struct Response<M> {
 pub struct StreamServer {
     identity: Identity,
     openraft: Raft,
-    store: Arc<Store>,
     voting: Arc<Voting>,
     checks: MessageChecks,
     proposals: Arc<Proposals>,
@@ -62,7 +60,6 @@ impl StreamServer {
         Self {
             identity: base.identity.clone(),
             openraft: base.openraft.clone(),
-            store: Arc::clone(&base.store),
             voting: Arc::clone(&base.voting),
             checks: base.checks.clone(),
             proposals: Arc::clone(proposals),
@@ -139,12 +136,8 @@ impl StreamServer {
             // End the stream on an error, which means that Raft has stopped.
             let result = results.next().await?.ok()?;
             let upto = result.as_ref().ok().copied().flatten();
-            if let Some(upto) = upto {
-                self.store.acknowledgements.reach(upto.index).await;
-            }
             // Stop acknowledging if our data directory has turned out to be stale since the stream was
-            // opened. Also stop if the leader has been removed from the cluster. Recovery does not query
-            // removed nodes, so we might not notice if a crash lost entries from that leader.
+            // opened. Also stop if the leader has been removed from the cluster.
             if !self.voting.state_is_intact() || self.identity.members.now().is_removed(from) {
                 return None;
             }

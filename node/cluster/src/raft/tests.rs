@@ -13,15 +13,14 @@ use openraft::raft::VoteResponse;
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{RaftMetrics, StorageError};
 use proto::pb::raft::v1 as pb;
-use statedb::fixtures::{FILE, description, lease};
+use statedb::fixtures::description;
 use statedb::store::StoreError;
 use statedb::store::applied::AppliedStore;
-use statedb::store::election::{ElectionStore, Start};
+use statedb::store::election::Start;
 use statedb::store::log::LogStore;
 use statedb::{
-    Arbiter, ChangeSettings, ClusterVersion, Command, Durability, FileChanging, FileKey, Incarnation,
-    Instance, LeaseState, Limits, LogId, Millis, NodeId, OpenDescription, Outcome, Owner, Record, Request,
-    SettingsChange, State,
+    Arbiter, ChangeSettings, ClusterVersion, Command, Durability, Incarnation, Instance, Limits, LogId,
+    Millis, NodeId, OpenDescription, Outcome, Owner, Record, Request, SettingsChange, State,
 };
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -31,22 +30,19 @@ use tonic::body::Body;
 use tonic::codegen::http;
 use tower::ServiceExt;
 
+use super::elections::cast_vote;
 use super::lifecycle::{OpenedStores, open};
 use super::log_storage::LogStorage;
-use super::recovery::elections::cast_vote;
 use super::state_machine::StateMachine;
 use super::types::TypeConfig;
 use super::*;
 use crate::config::{Peer, TimingConfig};
 use crate::identity::Identity;
 use crate::known_members::KnownMembers;
-use crate::liveness::RaftView;
 use crate::members::Members;
 use crate::net::listen::{self, Sorted};
 use crate::net::peer_stream::{self, PeerStreamError};
 use crate::net::transport::Transport;
-use crate::os;
-use crate::proposer::Proposer;
 use crate::replica::Replica;
 use crate::service_lease::ServiceLease;
 use crate::settings::CurrentTimeouts;
@@ -106,16 +102,9 @@ pub(super) fn identity_among(peers: impl IntoIterator<Item = (u64, String)>) -> 
 }
 
 async fn open_stores(dir: &Path) -> (LogStorage, StateMachine) {
-    let OpenedStores { log, state_machine, voting, tail } =
-        open(dir.join("data"), Some(dir.join("memory")), Limits::DEFAULT, &identity(), Vec::new())
-            .expect("opens");
-    let log_storage = LogStorage::new(
-        Arc::new(log),
-        state_machine.clone(),
-        Arc::clone(voting.store()),
-        tail,
-        Default::default(),
-    );
+    let OpenedStores { log, state_machine, .. } =
+        open(dir.join("data"), None, Limits::DEFAULT, &identity(), Vec::new()).expect("opens");
+    let log_storage = LogStorage::new(Arc::new(log), state_machine.clone(), Default::default());
     (log_storage.await.expect("it can be read"), state_machine)
 }
 
@@ -214,7 +203,7 @@ impl Cluster {
             nodes: self.nodes.iter().map(|(id, address)| Peer::unnamed(id.0, address.clone())).collect(),
             transport: Transport::PlainText,
             data_dir: data_dir.to_owned(),
-            memory_dir: Some(data_dir.join("memory")),
+            memory_dir: None,
             log_limits: self.log_limits,
             timing: TIMING,
             lease: Arc::new(ServiceLease::default()),
@@ -595,8 +584,20 @@ pub(crate) fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
+/// Moves the file `election` of `current` into `copy`, but with the content that it has in `copy`. The copy
+/// then looks like a snapshot of the whole disk.
+pub(crate) fn keep_election_file(current: &Path, copy: &Path) {
+    let [current, copy] = [current, copy].map(|dir| dir.join("election"));
+    // A node that has never got as far as its stores has no such file.
+    if let Ok(content) = std::fs::read(&copy)
+        && std::fs::rename(current, &copy).is_ok()
+    {
+        std::fs::write(copy, content).expect("written");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_copy_of_a_data_directory_is_recognised_and_rebuilt() {
+async fn an_old_snapshot_of_a_disk_is_recognised_by_the_peers_and_rebuilt() {
     let mut cluster = Cluster::new().await;
     let node = cluster.follower().await;
     for (is_start_known, instance) in [(false, 61), (true, 71)] {
@@ -612,9 +613,11 @@ async fn an_old_copy_of_a_data_directory_is_recognised_and_rebuilt() {
             let newest = cluster.dirs[&node].path().join("election");
             std::fs::copy(newest, copy.path().join("election")).expect("copied");
         }
+        keep_election_file(cluster.dirs[&node].path(), copy.path());
         cluster.dirs.insert(node, copy);
         let not_rebuilt = cluster.hold_snapshots().await;
         cluster.start(node).await;
+        assert!(!cluster.node(node).base.voting.store().is_copy());
         within(cluster.node(node).base.voting.until_state_is_intact(false)).await;
         drop(not_rebuilt);
         cluster.rejoins(node).await;
@@ -624,91 +627,24 @@ async fn an_old_copy_of_a_data_directory_is_recognised_and_rebuilt() {
     }
 }
 
-/// Makes a follower lose entries that it has acknowledged, by restarting it with an old copy of its log. The
-/// third node is down, so only the leader still has those entries. Before the restart, calls `recover` with
-/// the follower's election store, the leader's id and the leader's newest entry. Returns the ids of the
-/// leader and the follower.
-async fn lose_newest_entries(
-    cluster: &mut Cluster,
-    recover: impl FnOnce(&ElectionStore, u64, Option<LogId>),
-) -> (u64, u64) {
-    let leader = cluster.leader().await;
-    let node = cluster.follower().await;
-    cluster.register(node, 61).await;
-    let copy = cluster.restart_with_backup(node).await;
-    cluster.rejoins(node).await;
-    let other = (1..=3).find(|id| ![leader, node].contains(id)).expect("there are three");
-    cluster.kill(other).await;
-    cluster.register(node, 62).await;
-    cluster.kill(node).await;
-
-    std::fs::copy(cluster.dirs[&node].path().join("election"), copy.path().join("election")).expect("copied");
-    let log = LogStore::open(&copy.path().join("log")).expect("opens").state().expect("readable");
-    let boot = os::boot_id().expect("Linux");
-    let store = ElectionStore::open(copy.path(), boot, 0, &log, true).expect("opens");
-    let base = &cluster.node(leader).base;
-    assert!(base.peers.acknowledged_by(node, &base.applied) > log.last.map(|last| last.index));
-    recover(&store, leader, cluster.node(leader).last_position());
-    cluster.dirs.insert(node, copy);
-    cluster.start(node).await;
-    (leader, node)
-}
-
-/// Makes `node` ask `peer` which starts and acknowledgements of `node` the peer has seen. Returns false if
-/// `node` concludes that its own data directory is stale.
-async fn remembers_after_recall(node: &RaftNode, peer: u64) -> bool {
-    wait::until!(node.starts.recall(peer).await, "an answer of node {peer}");
-    node.base.voting.state_is_intact()
-}
-
+/// The third node was away, so it cannot know that the copy is outdated. Together they would lose an entry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_does_not_know_of_its_lost_entries_stops_voting() {
-    let mut cluster = Cluster::new().await;
-    let (leader, node) = lose_newest_entries(&mut cluster, |_, _, _| {}).await;
-    assert!(!remembers_after_recall(cluster.node(node), leader).await);
-}
-
-/// A node that considers its data directory stale needs a leader to rebuild it. If a quorum of nodes came to
-/// that conclusion after a power failure, no leader could be elected, and the cluster would never recover.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_has_recovered_from_a_power_failure_is_not_taken_for_an_old_copy() {
-    let mut cluster = Cluster::new().await;
-    let recover = |store: &ElectionStore, _, newest| store.elect_from(newest).expect("written");
-    let (leader, node) = lose_newest_entries(&mut cluster, recover).await;
-    assert!(remembers_after_recall(cluster.node(node), leader).await);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_was_left_behind_does_not_make_the_others_forget() {
-    let mut cluster = Cluster::new().await;
-    let recover = |store: &ElectionStore, leader, _| store.exclude(leader).expect("written");
-    let (leader, node) = lose_newest_entries(&mut cluster, recover).await;
-    assert!(remembers_after_recall(cluster.node(node), leader).await);
-    assert!(!remembers_after_recall(cluster.node(leader), node).await);
-    assert!(
-        remembers_after_recall(cluster.node(node), leader).await,
-        "also with the next start of the leader"
-    );
-}
-
-/// If the node voted for a peer, that peer would adopt the vote as its own without having campaigned.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_recovers_without_a_leader_votes_only_for_itself() {
+async fn a_restored_copy_waits_for_the_only_node_that_has_the_newest_entries() {
     let mut cluster = Cluster::new().await;
     let leader = cluster.leader().await;
-    let [id, other] = others(leader);
-    // Kill the leader last, so that no election begins.
-    cluster.kill_all([other, leader]).await;
-    let node = cluster.node(id);
-    let term = node.term();
+    let [restored, away] = others(leader);
+    cluster.kill(away).await;
+    let copy = cluster.restart_with_backup(restored).await;
+    cluster.register(restored, 61).await;
+    cluster.kill_all([leader, restored]).await;
 
-    // Retry `resume`, because Raft refuses the node's vote for itself until the previous leader's lease has
-    // expired.
-    let recoverer = recovery::Recoverer::new(&node.base, &node.elections, &node.snapshots);
-    wait::until!(recoverer.resume(Vec::new(), node.last_position()).await.is_ok(), "its own vote");
+    cluster.dirs.insert(restored, copy);
+    cluster.start(restored).await;
+    assert!(cluster.node(restored).recovery().is_some(), "it would vote");
 
-    let vote = node.base.voting.store().vote().expect("it has voted");
-    assert!(vote.term > term && vote.voted_for == id, "{vote:?} of node {id}, after term {term}");
+    cluster.start_all([away, leader]).await;
+    cluster.rejoins(restored).await;
+    assert!(registered(cluster.node(restored), 61).is_some());
 }
 
 /// Asks `node` to vote for a candidate with a very long log, without consulting the liveness thread.
@@ -730,112 +666,41 @@ async fn the_leader_lease_of_openraft_prevents_no_vote() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_a_crash_of_the_machine_a_node_does_not_vote_twice_in_a_term() {
+async fn a_restarted_node_does_not_vote_twice_in_a_term() {
     let mut cluster = Cluster::new().await;
     let voter = cluster.follower().await;
     let others = others(voter);
     cluster.kill_all(others).await;
-    let vote = async |cluster: &Cluster, term, candidate| {
-        wait::until!(cluster.node(voter).base.voting.is_allowed(), "a node that may vote");
-        ask_for_vote(cluster.node(voter), term, candidate).await
-    };
-    let data_dir = cluster.dirs[&voter].path().to_owned();
-    let synced = cluster.restart_with_backup(voter).await;
-    assert!(vote(&cluster, 50, others[0]).await.vote_granted);
+    assert!(ask_for_vote(cluster.node(voter), 50, others[0]).await.vote_granted);
     cluster.kill(voter).await;
 
-    // Simulate a power failure before the vote was synced, by restoring the earlier copy of the data
-    // directory. Keep the current `election` file, because the terms reserved in it had been synced.
-    for lost in ["log", "applied", "vote"] {
-        let path = data_dir.join(lost);
-        let _ = std::fs::remove_dir_all(&path);
-        let _ = std::fs::remove_file(&path);
-    }
-    std::fs::remove_file(synced.path().join("election")).expect("removed");
-    copy_dir(synced.path(), &data_dir);
-    let log = LogStore::open(&data_dir.join("log")).expect("opens").state().expect("readable");
-    assert!(log.vote.is_some_and(|vote| vote.term < 50), "{log:?}");
-    let another_boot = os::boot_id().expect("Linux") ^ 1;
-    drop(ElectionStore::open(&data_dir, another_boot, 0, &log, false).expect("opens"));
-
     cluster.start(voter).await;
-    let refused = vote(&cluster, 50, others[1]).await;
-    assert!(!refused.vote_granted, "it has voted for another node in this term");
-    let later = refused.vote.leader_id.term + 1;
-    assert!(later > 50, "the candidate learns which terms are free");
-    assert!(vote(&cluster, later, others[1]).await.vote_granted);
+    assert!(!ask_for_vote(cluster.node(voter), 50, others[1]).await.vote_granted);
+    assert!(ask_for_vote(cluster.node(voter), 51, others[1]).await.vote_granted);
 }
 
-/// The thread that syncs the log is blocked. The node can still vote, but does not acknowledge an entry.
 #[tokio::test]
-async fn a_vote_does_not_wait_for_the_disk_and_an_entry_does() {
-    use openraft::RaftLogReader;
-    use openraft::storage::RaftLogStorage;
+async fn a_vote_and_an_entry_wait_for_the_disk() {
+    use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 
-    let dir = tempfile::tempdir().expect("a directory");
-    let (mut log_storage, _state_machine) = open_stores(dir.path()).await;
-    let on_disk = Arc::clone(&log_storage.acknowledgements);
-    let (release, released) = std::sync::mpsc::channel::<()>();
-    log_storage.hold_syncs(released);
-    let entry =
-        types::Entry { log_id: convert::log_id(LogId { term: 1, index: 0 }), payload: types::Payload::Blank };
-    log_storage.append([entry], openraft::storage::IOFlushed::noop()).await.expect("written");
-    let vote = types::Vote::new(7, 2);
-    within(log_storage.save_vote(&vote)).await.expect("written");
-    assert_eq!(log_storage.read_vote().await.expect("readable"), Some(vote));
-    let acknowledged = tokio::time::timeout(Duration::from_millis(50), on_disk.reach(0)).await;
-    assert!(acknowledged.is_err(), "the entry is not on disk");
-
-    // Simulate a restart after a kill by opening a copy of the directory. The unsynced vote must be in the
-    // copy.
-    let left = tempfile::tempdir().expect("a directory");
-    copy_dir(dir.path(), left.path());
-    let (mut left, _state_machine) = open_stores(left.path()).await;
-    assert_eq!(left.read_vote().await.expect("readable"), Some(vote));
-    drop(release);
-    within(on_disk.reach(0)).await;
-}
-
-/// Blocks the thread that syncs the log. An entry that must survive a power failure of all machines is then
-/// not acknowledged, but other entries still are.
-#[tokio::test]
-async fn persistent_handles_and_incarnations_are_synced_before_they_are_acknowledged() {
-    use openraft::storage::RaftLogStorage;
-
-    let make_open = |durability| from_server(1, 0, grant(OpenDescription { durability, ..description(1) }));
-    let durable = make_open(Durability::DurableV2);
-    let persistent = make_open(Durability::Persistent);
-    for (command, is_early) in [(durable, true), (persistent, false), (register(1), false)] {
+    for is_vote in [true, false] {
         let dir = tempfile::tempdir().expect("a directory");
         let (mut log_storage, _state_machine) = open_stores(dir.path()).await;
-        let acknowledgements = Arc::clone(&log_storage.acknowledgements);
-        acknowledgements.set_early(true);
-        let (_release, released) = std::sync::mpsc::channel::<()>();
+        let (release, released) = std::sync::mpsc::channel::<()>();
         log_storage.hold_syncs(released);
-        let proposed = convert::proposed(statedb::Timestamp(0), 0, command.clone());
-        let payload = types::Payload::Normal(Arc::new(proposed));
+        let request = convert::proposed(statedb::Timestamp(0), 0, from_server(1, 0, grant(description(1))));
+        let payload = types::Payload::Normal(Arc::new(request));
         let entry = types::Entry { log_id: convert::log_id(LogId { term: 1, index: 0 }), payload };
-        log_storage.append([entry], openraft::storage::IOFlushed::noop()).await.expect("written");
-        let limit = if is_early { wait::LIMIT } else { Duration::from_millis(50) };
-        let acknowledged = tokio::time::timeout(limit, acknowledgements.reach(0)).await;
-        assert_eq!(acknowledged.is_ok(), is_early, "{command}");
-    }
-}
-
-/// Appending a membership entry must turn early acknowledgement off. The new membership may make this node
-/// the only voter, and a sole voter cannot recover lost entries from any peer.
-#[tokio::test]
-async fn a_membership_entry_ends_early_acknowledgement_on_disk() {
-    use openraft::storage::RaftLogStorage;
-
-    let membership = types::Payload::Membership(types::Membership::default());
-    for (payload, stays_early) in [(types::Payload::Blank, true), (membership, false)] {
-        let dir = tempfile::tempdir().expect("a directory");
-        let (mut log_storage, _state_machine) = open_stores(dir.path()).await;
-        log_storage.election.acknowledge_early(true).expect("written");
-        let entry = types::Entry { log_id: convert::log_id(LogId { term: 1, index: 0 }), payload };
-        log_storage.append([entry], openraft::storage::IOFlushed::noop()).await.expect("written");
-        assert_eq!(log_storage.election.acknowledges_early(), stays_early);
+        let mut stored = std::pin::pin!(async {
+            match is_vote {
+                true => log_storage.save_vote(&types::Vote::new(7, 2)).await.expect("written"),
+                false => log_storage.blocking_append([entry]).await.expect("written"),
+            }
+        });
+        let early = tokio::time::timeout(Duration::from_millis(50), &mut stored).await;
+        assert!(early.is_err(), "answered before the sync, is_vote = {is_vote}");
+        drop(release);
+        within(stored).await;
     }
 }
 
@@ -869,49 +734,6 @@ async fn ask(
         outcomes.push(outcome);
     }
     outcomes
-}
-
-/// Two writes go to the same file, and only the first breaks a lease. The second must still wait until that
-/// break is synced, because a power failure could otherwise undo it.
-#[tokio::test]
-async fn after_a_break_no_request_for_its_file_is_answered_until_a_majority_has_synced_it() {
-    let cluster = Cluster::new().await;
-    let node = &cluster.running[&cluster.follower().await].node;
-    cluster.register(node.base.identity.id, 1).await;
-    let oplock = lease(1, LeaseState::READ | LeaseState::HANDLE);
-    let reader = OpenDescription { file: FILE, oplock, ..description(1) };
-    let write = || {
-        let file = FILE;
-        let opens = Vec::new();
-        Request::FileChanging(FileChanging { file, opens, changes_data: true, is_dirty: false })
-    };
-    assert_eq!(ask(node, 1, 0, [grant(reader)]).await, [Outcome::Granted]);
-    let leader = cluster.node(cluster.leader().await);
-    let has_unsynced_break = || {
-        let applied = leader.read(State::applied).expect("it has entries");
-        leader.applied.unsynced_revocation(applied.index, Some(FILE)).is_some()
-    };
-    assert!(!has_unsynced_break());
-    assert_eq!(ask(leader, 1, 3, [write()]).await, [Outcome::Updated]);
-    assert!(has_unsynced_break());
-
-    let proposer = Proposer::new(Arc::<RaftNode>::clone(node), Arc::default(), owner(1), 4);
-    let applied = leader.read(State::applied).expect("it has entries");
-    assert!(leader.revocations.synced(applied, Some(FileKey { inode: FILE.inode + 1, ..FILE })).await);
-    assert!(has_unsynced_break(), "a request for another file has waited for the disks");
-    let (_, outcome) = within(proposer.propose(write())).await.expect("it is answered");
-    assert_eq!(outcome, Outcome::Updated);
-    assert!(!has_unsynced_break());
-
-    // After a dirty write or a `KeepFile` request, the node must commit a barrier entry to force a sync. A
-    // clean write must not cause a barrier.
-    let dirty = FileChanging { file: FILE, opens: Vec::new(), changes_data: true, is_dirty: true };
-    for (request, is_synced) in
-        [(write(), false), (Request::FileChanging(dirty), true), (Request::KeepFile(FILE), true)]
-    {
-        let (decided, _) = proposer.propose(request.clone()).await.expect("it is answered");
-        assert_eq!(node.revocations.newest_barrier().await > decided.index, is_synced, "{request}");
-    }
 }
 
 /// All records of the state except its metadata, which changes with every leader.

@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use statedb::NodeId;
 use statedb::store::StoreError;
-use statedb::store::election::{ElectionStore, LostState, Start};
-use statedb::{LogId, NodeId};
+use statedb::store::election::{ElectionStore, Start};
 use tokio::sync::watch;
 
 use crate::os;
@@ -60,7 +60,7 @@ impl Default for RecoveryStatus {
 impl fmt::Display for RecoveryStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(
-            "this node is non-voting until it is in sync with its peers (normal at a first start, otherwise after data loss or a crash): ",
+            "this node is non-voting until it is in sync with its peers (normal at a first start, otherwise its data directory was emptied or restored from a copy): ",
         )?;
         match self {
             Self::Waiting { silent, recovering } if silent.is_empty() && recovering.is_empty() => {
@@ -78,7 +78,11 @@ impl fmt::Display for RecoveryStatus {
                     )?;
                 }
                 if !recovering.is_empty() {
-                    write!(f, "; also non-voting: {}", list(recovering))?;
+                    write!(
+                        f,
+                        "; also non-voting: {} (if most nodes have lost their data, see `holdfast quorum force`)",
+                        list(recovering)
+                    )?;
                 }
                 Ok(())
             }
@@ -107,7 +111,8 @@ pub(super) struct Voting {
 
 impl Voting {
     /// Creates the voting state of a node that has just started.
-    pub(super) fn new(store: ElectionStore, is_intact: bool, peers: BTreeSet<u64>) -> Self {
+    pub(super) fn new(store: ElectionStore, peers: BTreeSet<u64>) -> Self {
+        let is_intact = !store.has_lost_state();
         Self {
             store: Arc::new(store),
             is_intact: watch::Sender::new(is_intact),
@@ -123,7 +128,7 @@ impl Voting {
         self.status.borrow().clone()
     }
 
-    /// The store that records votes and start numbers.
+    /// The store that records start numbers and losses.
     pub(super) fn store(&self) -> &Arc<ElectionStore> {
         &self.store
     }
@@ -149,16 +154,6 @@ impl Voting {
     pub(super) async fn remember(&self) -> Result<(), StoreError> {
         self.write(ElectionStore::remember).await?;
         self.is_intact.send_replace(true);
-        Ok(())
-    }
-
-    /// Lets this node participate in Raft again. Called once its peers have reported their newest log
-    /// entries. From now on this node refuses to vote for a candidate whose log is older than `newest_log`.
-    pub(super) async fn elect_from(&self, newest_log: Option<LogId>) -> Result<(), StoreError> {
-        self.write(move |store| store.elect_from(newest_log)).await?;
-        // Check the store again instead of sending `true`, because a peer may meanwhile have revealed that
-        // the data directory is stale.
-        self.is_intact.send_replace(self.store.forgotten() == LostState::Nothing);
         Ok(())
     }
 
@@ -195,9 +190,8 @@ mod tests {
     async fn a_restarted_node_votes_after_a_lease_and_an_empty_node_after_it_is_rebuilt() {
         let dir = tempfile::tempdir().expect("a directory");
         let start = |log: &LogState| {
-            let store =
-                ElectionStore::open(dir.path(), os::boot_id().expect("Linux"), rand::random(), log, true);
-            super::super::recovery::voting_at_start(store.expect("opens"), [2, 3].into())
+            let store = ElectionStore::open(dir.path(), rand::random(), log, true);
+            Voting::new(store.expect("opens"), [2, 3].into())
         };
         let voting = start(&LogState::default());
         voting.wait_for_lease(Duration::from_millis(5)).await;
@@ -206,7 +200,6 @@ mod tests {
         assert!(voting.is_allowed());
 
         let vote = Vote { term: 7, committed: true, voted_for: 2 };
-        voting.store().save_vote(vote).expect("written");
         let log = LogState { vote: Some(vote), ..LogState::default() };
         let voting = start(&log);
         assert!(

@@ -184,8 +184,7 @@ impl Client {
             durability: if is_persistent { Durability::Persistent } else { Durability::DurableV2 },
             durable_open_timeout: TIMEOUT,
             byte_range_locks: (0..LOCKABLE_BYTES).filter(|byte| held.locks[*byte] > 0).map(lock_of).collect(),
-            // Make half of the opens of the shared file `relaxed`. The mode determines whether the log entry
-            // that marks an open as dirty must be synced, and we want to test both cases.
+            // Make half of the opens of the shared file `relaxed`.
             file_state: (self.opens == Opens::CommonDurable)
                 .then(|| FileState { is_relaxed: self.created.is_multiple_of(2), ..FileState::default() }),
             ..description(id)
@@ -201,8 +200,6 @@ impl Client {
             8 if self.opens == Opens::CommonDurable => Action::DirtyWrite,
             _ if self.opens == Opens::CommonDurable => Action::Write,
             8..10 => Action::Write,
-            // Change the lease only rarely. A lease break makes later responses wait for a sync, and we
-            // mostly want to test responses that are sent before the sync.
             10 => Action::ChangeLease,
             _ if held.locks[byte] == 0 => Action::Lock(lock_of(byte)),
             _ => Action::Unlock(lock_of(byte)),

@@ -41,8 +41,6 @@ pub(super) struct Machine {
     pub(super) id: u64,
     pub(super) network: Network,
     pub(super) disk: Disk,
-    /// The boot id, which changes whenever the machine loses power.
-    pub(super) boot: u128,
     /// The speed of the machine's clocks, in milliseconds per simulated second. An exact clock has 1000.
     pub(super) ms_per_s: u64,
     /// How many seconds the machine's wall clock is off from the simulated time.
@@ -91,10 +89,6 @@ pub(crate) fn spawn_thread(
     }
     tokio::spawn(run);
     Ok(Handle::current())
-}
-
-pub(crate) fn boot_id() -> io::Result<u128> {
-    Machine::current().map_or_else(real::boot_id, |machine| Ok(machine.boot))
 }
 
 /// The disk of a machine.
@@ -213,20 +207,13 @@ impl Disk {
         Ok(())
     }
 
-    /// Simulates a power failure. It cuts off a random part of the log's unsynced end, and may erase the
-    /// `vote` file.
-    pub(super) fn lose_power(&self, data_dir: &Path) -> io::Result<()> {
+    /// Simulates a power failure. It cuts off a random part of the log's unsynced end.
+    pub(super) fn lose_power(&self) -> io::Result<()> {
         self.lose_unwritten()?;
         let mut disk = self.0.lock();
-        let DiskState { random, synced, .. } = &mut *disk;
         // Whatever has survived the power failure counts as synced.
-        for (path, synced) in synced.iter_mut().filter(|(path, _)| path.exists()) {
+        for (path, synced) in disk.synced.iter_mut().filter(|(path, _)| path.exists()) {
             *synced = path.metadata()?.len();
-        }
-        // The `vote` file has a fixed length, so zero it instead of truncating it.
-        let vote = data_dir.join("vote");
-        if random.random() && vote.exists() {
-            fs::write(&vote, vec![0; fs::read(&vote)?.len()])?;
         }
         Ok(())
     }
@@ -335,14 +322,6 @@ impl LogStore {
         self.write(on_synced, |log, on_synced| log.append(entries, on_synced))
     }
 
-    pub(crate) fn append_unawaited(
-        &self,
-        entries: impl IntoIterator<Item = Entry>,
-        on_synced: OnSynced,
-    ) -> Result<(), StoreError> {
-        self.append(entries, on_synced)
-    }
-
     pub(crate) fn save_vote(&self, vote: Vote, on_synced: OnSynced) -> Result<(), StoreError> {
         self.write(on_synced, |log, on_synced| log.save_vote(vote, on_synced))
     }
@@ -390,8 +369,7 @@ impl LogStore {
 /// Completes the queued writes after a simulated sync. Writes that arrive during a sync share the next sync,
 /// as on a real disk.
 async fn sync(disk: Disk, dir: PathBuf, mut queue: mpsc::UnboundedReceiver<Unsynced>) {
-    // By now the node has opened the log, and has restored the newest entries from their copy in `memory_dir`
-    // (the tail). Both steps sync the real disk, so the current files count as synced.
+    // Opening the log has synced the real disk, so the current files count as synced.
     disk.all_synced(&dir);
     let mut batch = Vec::new();
     while queue.recv_many(&mut batch, usize::MAX).await > 0 {

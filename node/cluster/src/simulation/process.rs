@@ -29,9 +29,6 @@ use crate::service_lease::ServiceLease;
 pub(super) struct Setup {
     /// The initial number of nodes. The cluster never shrinks below it.
     pub(super) nodes: u64,
-    /// Whether the nodes have a `memory_dir`. Without one, a node acknowledges an entry only after syncing it
-    /// to disk.
-    pub(super) has_memory_dirs: bool,
     pub(super) log_limits: LogLimits,
     pub(super) profile: Profile,
 }
@@ -72,7 +69,6 @@ impl Process {
         setup: Setup,
         configured: &[u64],
         data_dir: &Path,
-        memory_dir: &Path,
         now_ms: u64,
     ) -> Self {
         let shared = Arc::new(Shared::default());
@@ -85,7 +81,7 @@ impl Process {
                 .collect(),
             transport: Transport::PlainText,
             data_dir: data_dir.to_owned(),
-            memory_dir: setup.has_memory_dirs.then(|| memory_dir.to_owned()),
+            memory_dir: None,
             log_limits: setup.log_limits,
             timing: setup.profile.timing(),
             lease: Arc::new(ServiceLease::default()),

@@ -18,7 +18,7 @@ use statedb::store::election;
 use tempfile::TempDir;
 use tracing::info;
 
-use self::faults::{Fault, Later};
+use self::faults::{Data, Fault, Later};
 pub(super) use self::gray::{GRAY_SEEDS, SLOW_ELECTION_SEED};
 pub(super) use self::resize::RESIZE_SEEDS;
 use super::clients::{Clients, Opens, Violation};
@@ -26,7 +26,7 @@ use super::network::Network;
 use super::os::{Disk, Machine};
 use super::process::{Process, Setup};
 use crate::config::Profile;
-use crate::raft::{LogLimits, StartError, copy_dir};
+use crate::raft::{LogLimits, StartError, copy_dir, keep_election_file};
 use crate::state_digest::digest_of;
 
 /// For how long faults are injected, in simulated time.
@@ -35,11 +35,6 @@ const FAULTS_FOR_MS: u64 = 10_000;
 /// How long a cluster may take to recover once the faults have ended. By then all nodes must serve, and no
 /// client may be waiting.
 const SETTLE_TIMEOUT_MS: u64 = 30_000;
-
-/// The additional recovery time for a run that includes both a lost disk and a power failure. In such a run,
-/// the other nodes may know that certain log entries existed, although only the lost disk stored them. Those
-/// nodes then wait a minute for the entries.
-const LOST_ENTRIES_AWAITED_MS: u64 = 65_000;
 
 /// How long the simulated service manager waits before it restarts a process that has exited.
 const RESTART_AFTER_MS: u64 = 500;
@@ -54,8 +49,7 @@ const START_EMPTY: &str = "move the node's data directory away";
 const CLIENTS_ALONE: usize = 6;
 
 /// The number of clients in addition to `CLIENTS_ALONE`. These clients either use persistent handles or share
-/// one file. A third of the simulations leave them out, because with these clients most responses have to
-/// wait for a disk sync.
+/// one file. A third of the simulations leave them out.
 const CLIENTS_EXTRA: usize = 3;
 
 /// One in this many seeds includes two long faults: first a machine stays switched off, and then a node is
@@ -66,13 +60,11 @@ const LONG_FAULTS_EVERY: u64 = 50;
 /// short timeouts make more faults cause a failover.
 const DEFAULT_PROFILE_EVERY: u64 = 3;
 
-/// Once all nodes have participated in the cluster for this long, the simulator assumes that they acknowledge
-/// log entries early, that is, before syncing them.
-const ACKNOWLEDGED_EARLY_AFTER_MS: u64 = 3000;
+/// How long the cluster works undisturbed before the first fault, and in a pause between two faults.
+const UNDISTURBED_MS: u64 = 3000;
 
-/// One in this many faults is followed by a pause. The simulator then injects no new fault until all nodes
-/// are back, and are again acknowledging entries before syncing them. Without these pauses, some node would
-/// nearly always be down, and this early acknowledgement would rarely be tested.
+/// One in this many faults is followed by a pause, which begins when all nodes are back. Without these pauses,
+/// some node would nearly always be down, and a crash of a whole, busy cluster would rarely be tested.
 const PAUSE_EVERY: u32 = 4;
 
 /// The choices for a cluster's maximum sync time, in milliseconds. With slow disks, nearly every crash
@@ -87,9 +79,6 @@ const COMPARE_INTERVAL: u64 = 4;
 /// clocks drift apart by at most 36 ms within `node_down_after`, which is less than the 50 ms of
 /// `clock_skew_max`.
 const CLOCK_RATES: Range<u64> = 970..1030;
-
-/// In one in this many clusters, the nodes have no `memory_dir`.
-const WITHOUT_MEMORY_DIRS_EVERY: u32 = 5;
 
 /// The range for the number of entries that stay in the log after a purge. It is low, because a whole
 /// simulation appends only a few hundred entries.
@@ -117,8 +106,6 @@ pub(super) struct World {
     pub(super) network: Network,
     pub(super) nodes: BTreeMap<u64, Node>,
     setup: Setup,
-    /// Whether entries are acknowledged before they are synced.
-    acknowledges_early: bool,
     /// The kind of open that the `CLIENTS_EXTRA` additional clients use, or `None` if this run has no such
     /// clients.
     extra: Option<Opens>,
@@ -132,8 +119,6 @@ pub(super) struct World {
     /// Whether the set of voters may have shrunk, as it does when nodes are shut down. A single disk may then
     /// hold the only copy of committed entries.
     pub(super) may_have_fewer_voters: bool,
-    /// How long the cluster may take to recover from the faults so far.
-    settled_within_ms: u64,
     /// A log of the simulation's events, which is printed if a check fails.
     events: Vec<String>,
     /// A running hash of when each node applied which entry. It is used to check that two runs of a seed
@@ -154,8 +139,6 @@ pub(super) struct Node {
     /// The process is paused until this time.
     pub(super) stopped_until_ms: u64,
     pub(super) data_dir: PathBuf,
-    /// The node's `memory_dir`, which is erased when the simulated machine loses power.
-    memory_dir: PathBuf,
     /// Whether the machine has lost power, and the node has not finished recovering since.
     has_lost_power: bool,
     /// An old copy of the data directory.
@@ -203,20 +186,15 @@ impl World {
                 id,
                 network: network.clone(),
                 disk: Disk::new(random.random(), sync_max_ms),
-                boot: 1,
                 ms_per_s: clock_rates.clone().map_or(1000, |rates| random.random_range(rates)),
                 wrong_s: Arc::default(),
             };
             (id, Node::new(machine, (1..=nodes).collect(), dir.path()))
         };
         let nodes: BTreeMap<_, _> = (1..=nodes).map(node).collect();
-        // Seeds with long faults are meant to test early acknowledgement. They therefore always get a
-        // `memory_dir`, and no clients with persistent handles, which would turn early acknowledgement off.
-        let has_long_faults = seed.is_multiple_of(LONG_FAULTS_EVERY);
         let setup = Setup {
             nodes: nodes.len() as u64,
             profile: if seed % DEFAULT_PROFILE_EVERY == 1 { Profile::Default } else { Profile::Fast },
-            has_memory_dirs: has_long_faults || !random.random_ratio(1, WITHOUT_MEMORY_DIRS_EVERY),
             log_limits: match random.random_range(0..4) {
                 0 => LogLimits::DEFAULT,
                 1 => SHORT_LOG,
@@ -225,7 +203,7 @@ impl World {
         };
         let clients_seed = random.random();
         let extra = [None, Some(Opens::CommonDurable), Some(Opens::OwnPersistent)];
-        let extra = extra[random.random_range(0..extra.len())].filter(|_| !has_long_faults);
+        let extra = extra[random.random_range(0..extra.len())];
         let opens = iter::repeat_n(Opens::OwnDurable, CLIENTS_ALONE)
             .chain(iter::repeat_n(extra, CLIENTS_EXTRA).flatten());
         Self {
@@ -233,7 +211,6 @@ impl World {
             network,
             nodes,
             setup,
-            acknowledges_early: setup.has_memory_dirs && extra != Some(Opens::OwnPersistent),
             extra,
             clients: Clients::new(clients_seed, opens),
             random,
@@ -241,7 +218,6 @@ impl World {
             digests: BTreeMap::new(),
             majority_has_forgotten: false,
             may_have_fewer_voters: false,
-            settled_within_ms: SETTLE_TIMEOUT_MS,
             events: Vec::new(),
             trace: 0,
             dir,
@@ -256,8 +232,8 @@ impl World {
         let mut faults = 0;
         let lost = self.random.random_range(1..=3);
         let mut end_ms = self.now_ms + FAULTS_FOR_MS;
-        let mut is_after_pause = self.acknowledges_early;
-        let mut next_ms = self.now_ms + if is_after_pause { ACKNOWLEDGED_EARLY_AFTER_MS } else { 0 };
+        let mut is_after_pause = true;
+        let mut next_ms = self.now_ms + UNDISTURBED_MS;
         while self.now_ms < end_ms {
             // The first fault after a pause is normally a crash. If clients share a file, delay that crash
             // until a write has just invalidated another client's cache. We want to test a crash while a
@@ -276,10 +252,10 @@ impl World {
                 self.note(format!("{fault:?}"));
                 let mut pause_ms = fault.lasts_alone_ms();
                 fault.happen(self);
-                is_after_pause = self.acknowledges_early && self.random.random_ratio(1, PAUSE_EVERY);
+                is_after_pause = self.random.random_ratio(1, PAUSE_EVERY);
                 if is_after_pause {
                     let repaired_ms = self.repairs.last_key_value().map_or(self.now_ms, |(at_ms, _)| *at_ms);
-                    pause_ms = repaired_ms.saturating_sub(self.now_ms) + ACKNOWLEDGED_EARLY_AFTER_MS;
+                    pause_ms = repaired_ms.saturating_sub(self.now_ms) + UNDISTURBED_MS;
                 }
                 next_ms = self.now_ms + pause_ms + self.random.random_range(10..2500);
                 end_ms += pause_ms;
@@ -318,7 +294,7 @@ impl World {
 
     /// Waits until all nodes serve with the same state, and no client is waiting for a response or a reclaim.
     fn settle(&mut self, when: &str) -> Result<(), Violation> {
-        let deadline_ms = self.now_ms + self.settled_within_ms;
+        let deadline_ms = self.now_ms + SETTLE_TIMEOUT_MS;
         while let Some(obstacle) = self.obstacle() {
             if self.now_ms >= deadline_ms {
                 return Err(format!("{when}, the cluster does not recover: {obstacle}"));
@@ -497,14 +473,8 @@ impl World {
         self.network.set_power(id, true);
         if node.process.is_none() {
             node.machine.disk.process_started();
-            node.process = Some(Process::start(
-                node.machine.clone(),
-                setup,
-                &node.configured,
-                &node.data_dir,
-                &node.memory_dir,
-                now_ms,
-            ));
+            node.process =
+                Some(Process::start(node.machine.clone(), setup, &node.configured, &node.data_dir, now_ms));
         }
     }
 
@@ -520,11 +490,7 @@ impl World {
         self.network.set_power(id, false);
         self.kill(id);
         let node = self.nodes.get_mut(&id).expect("it is one of them");
-        node.machine.boot += 1;
-        node.machine.disk.lose_power(&node.data_dir).expect("the real disk works");
-        if node.memory_dir.exists() {
-            fs::remove_dir_all(&node.memory_dir).expect("the process has ended");
-        }
+        node.machine.disk.lose_power().expect("the real disk works");
         node.has_lost_power = true;
         self.majority_may_have_forgotten();
     }
@@ -533,13 +499,9 @@ impl World {
     /// to lose the durable opens that those nodes had not yet synced to disk.
     fn majority_may_have_forgotten(&mut self) {
         let nodes = || self.nodes.values();
-        if nodes().any(|node| node.forgot_at_ms.is_some()) && nodes().any(|node| node.machine.boot > 1) {
-            self.settled_within_ms = SETTLE_TIMEOUT_MS + LOST_ENTRIES_AWAITED_MS;
-        }
-        // A power failure can lose acknowledged entries in two cases. With a `memory_dir`, nodes acknowledge
-        // entries before syncing them. And if some node's log is damaged, only the leader knows which entries
-        // that log should have, and it keeps that knowledge only in memory.
-        let memory_counts = self.setup.has_memory_dirs || nodes().any(|node| node.is_damaged);
+        // If some node's log is damaged, only the leader knows which entries that log should have, and it keeps
+        // that knowledge only in memory.
+        let memory_counts = nodes().any(|node| node.is_damaged);
         let forgetting =
             nodes().filter(|node| (node.has_lost_power && memory_counts) || node.forgot_at_ms.is_some());
         if forgetting.count() as u64 > self.setup.nodes / 2 {
@@ -577,22 +539,28 @@ impl World {
         self.majority_may_have_forgotten();
     }
 
-    /// Removes the data directory of a stopped node. If `with_copy` is true, puts the old copy in its place.
-    pub(super) fn forget(&mut self, id: u64, with_copy: bool) {
+    /// Removes the data directory of a stopped node. Unless it is wiped, puts the old copy in its place.
+    fn forget(&mut self, id: u64, data: Data) {
         let node = self.nodes.get_mut(&id).expect("it is one of them");
         node.forgot_at_ms = Some(self.now_ms);
         node.is_damaged = false;
         node.machine.disk.replaced();
+        let copy = node.copy.take_if(|_| data != Data::Wiped);
+        if let Some(copy) = &copy
+            && data == Data::Snapshot
+        {
+            keep_election_file(&node.data_dir, copy);
+        }
         fs::remove_dir_all(&node.data_dir).expect("the process has ended");
-        if let Some(copy) = node.copy.take_if(|_| with_copy) {
+        if let Some(copy) = copy {
             fs::rename(copy, &node.data_dir).expect("both are in one directory");
         }
         self.majority_may_have_forgotten();
     }
 
     /// Whether all other nodes are running, and know about the most recent start of node `id`, which is
-    /// currently stopped. Only then are they certain to notice if node `id` restarts from an old copy of its
-    /// data directory.
+    /// currently stopped. Only then are they certain to notice if node `id` restarts from a snapshot of its
+    /// disk.
     pub(super) fn others_know_start(&self, id: u64) -> bool {
         let start = election::newest_start(&self.nodes[&id].data_dir).expect("it is readable");
         let knows = |node: &Node| node.process.as_ref()?.raft().map(|raft| raft.newest_start_of(id) == start);
@@ -614,7 +582,6 @@ impl Node {
     fn new(machine: Machine, configured: Vec<u64>, dir: &Path) -> Self {
         Self {
             data_dir: dir.join(machine.id.to_string()),
-            memory_dir: dir.join(format!("{}-memory", machine.id)),
             machine,
             configured,
             process: None,

@@ -391,11 +391,9 @@ impl LocalOpens {
         Ok(())
     }
 
-    /// Closes an open that its client may still try to reclaim. The log entry is synced to disk, so that a
-    /// power failure cannot bring the open back. This needs `propose_synced`, because the entry is the same
-    /// `Request::Close` as for a client's CLOSE, and that request is not synced by default.
+    /// Closes an open that its client may still try to reclaim.
     pub(crate) async fn purge(&self, id: DurableFileId) -> Result<(), RequestError> {
-        let close = async || self.proposer.propose_synced(Request::Close(id)).await;
+        let close = async || self.proposer.propose(Request::Close(id)).await;
         let (log_id, outcome) = self.group_commit.run(close).await?;
         // Wait until the close is applied, so that a reclaim in progress cannot find the open and be granted.
         self.replica.applied_through(log_id.index).await;

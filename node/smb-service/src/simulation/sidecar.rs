@@ -23,7 +23,7 @@ use samba::records::ServerId;
 use samba::tdb::RawRecord;
 use samba::{Layout, LibtdbError, LocalDatabases, Location, StoreError};
 use shim_protocol::{Database, PageReader, RecordKey};
-use statedb::{Command, FileKey, Limits, LogId, NodeId, State};
+use statedb::{Command, Limits, LogId, NodeId, State};
 use steering::public_addresses::{ClusterAddresses, KnownAddresses, OwnAddresses};
 use storage::fencer::{Fence, Fencer};
 use support::mounts::MountTable;
@@ -261,14 +261,6 @@ impl Consensus for Log {
                 }
             }
         })
-    }
-
-    fn synced_through(&self, _: u64) -> BoxFuture<'_, bool> {
-        Box::pin(ready(true))
-    }
-
-    fn revocations_synced(&self, _: LogId, _: Option<FileKey>) -> BoxFuture<'_, bool> {
-        Box::pin(ready(true))
     }
 
     fn note_commit(&self, _: Duration) {}

@@ -16,8 +16,8 @@
 //!   marked as dirty.
 
 use crate::state::{
-    CloseReason, DurableFileId, FileChanging, FileKey, FileState, FileSynced, LeaseState, Open,
-    OpenDescription, Outcome, Owner, State,
+    CloseReason, DurableFileId, FileChanging, FileKey, FileState, FileSynced, Open, OpenDescription, Outcome,
+    Owner, State,
 };
 
 impl FileState {
@@ -69,14 +69,11 @@ impl Relation {
 impl State {
     pub(crate) fn file_changing(&mut self, owner: Owner, report: &FileChanging) -> Outcome {
         for (id, relation) in self.relations(owner, report.file, &report.opens) {
-            let Some(open @ Open { description, .. }) = self.opens.get(id) else { continue };
+            let Some(open) = self.opens.get(id) else { continue };
             let (is_stale, is_told) = (relation.outdates(open, report), relation.is_told(open, report));
             if is_stale && open.connected_through().is_none() {
                 self.close_open(id, Some(CloseReason::FileChanged));
                 continue;
-            }
-            if is_stale && !description.file_state.is_some_and(|known| known.is_stale) {
-                self.note_caching(report.file, description.caching_after_reclaim(), LeaseState::NONE);
             }
             if is_stale || is_told {
                 self.edit_open(id, |open| {
@@ -133,13 +130,6 @@ impl State {
         }
         self.edit_deleted_file(owner, report.file, |known| known.take_report(report));
         Outcome::Updated
-    }
-
-    /// Whether `opens` is not empty and all of them use relaxed durability. If so, a log entry that marks
-    /// them as dirty may be acknowledged before a quorum has synced it.
-    #[must_use]
-    pub fn are_relaxed(&self, opens: &[DurableFileId]) -> bool {
-        !opens.is_empty() && opens.iter().all(|id| self.open(*id).is_some_and(is_relaxed))
     }
 
     /// Marks every open with relaxed durability as dirty. Called when the log may have lost entries, because

@@ -1,7 +1,5 @@
-use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -211,39 +209,12 @@ fn entries_appended_during_a_sync_share_the_next_one() {
 }
 
 #[test]
-fn entries_that_nobody_waits_for_share_a_sync_until_somebody_waits() {
-    let dir = tempfile::tempdir().expect("temporary directory");
-    let log = LogStore::open(dir.path()).expect("opened");
-    append(&log, [entry(1, 0)]).expect("appended");
-    // The sync thread is now in its pause between two syncs, or about to enter it. To estimate the number of
-    // syncs, each callback reports how many entries had been appended when it ran. Callbacks that report the
-    // same number are assumed to belong to the same sync.
-    let appended = Arc::new(AtomicUsize::new(0));
-    let (synced, found) = mpsc::channel();
-    for index in 1..=100 {
-        let appended = Arc::clone(&appended);
-        let synced = synced.clone();
-        appended.fetch_add(1, Ordering::SeqCst);
-        let on_synced: OnSynced = Box::new(move |_| {
-            let _ = synced.send(appended.load(Ordering::SeqCst));
-        });
-        log.append_unawaited([entry(1, index)], on_synced).expect("appended");
-    }
-    append(&log, [entry(1, 101)]).expect("appended");
-    drop(synced);
-    let found: Vec<_> = found.iter().collect();
-    assert_eq!(found.len(), 100, "each callback is called before that of the entry that was awaited");
-    let syncs = found.iter().collect::<BTreeSet<_>>().len();
-    assert!(syncs <= 100 / 2, "{syncs} syncs");
-}
-
-#[test]
 fn a_closed_log_is_synced_although_nobody_has_waited() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let log = LogStore::open(dir.path()).expect("opened");
     let callbacks = (0..10).map(|index| {
         let (on_synced, synced) = signal();
-        log.append_unawaited([entry(1, index)], on_synced).expect("appended");
+        log.append([entry(1, index)], on_synced).expect("appended");
         synced
     });
     let callbacks: Vec<_> = callbacks.collect();

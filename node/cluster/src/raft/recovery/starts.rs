@@ -8,8 +8,6 @@ use statedb::store::election::{ElectionStore, Start};
 use tonic::Status;
 use tracing::warn;
 
-use super::elections::Elections;
-use super::rule::{self, Recalled};
 use crate::raft::base::Base;
 use crate::raft::network::{self, Peers};
 use crate::raft::state_machine::AppliedState;
@@ -27,17 +25,15 @@ pub(in crate::raft) struct Starts {
     applied: Arc<AppliedState>,
     peers: Peers,
     voting: Arc<Voting>,
-    elections: Arc<Elections>,
 }
 
 impl Starts {
-    pub(in crate::raft) fn new(base: &Base, elections: &Arc<Elections>) -> Self {
+    pub(in crate::raft) fn new(base: &Base) -> Self {
         Self {
             watched: base.watched.clone(),
             applied: Arc::clone(&base.applied),
             peers: base.peers.clone(),
             voting: Arc::clone(&base.voting),
-            elections: Arc::clone(elections),
         }
     }
 
@@ -75,19 +71,17 @@ impl Starts {
         let known = Start::from(response.known_start);
         let store = self.voting.store();
         let last_log_index = self.watched.status().last_log_index;
-        let recalled = Recalled {
-            knows_later_start: store.start().is_superseded_by(known),
-            acknowledged: response.acknowledged,
-            is_excluded: start.is_superseded_by(store.start_of(peer)),
-        };
-        let is_stale = rule::is_stale(&self.elections.own_state(), last_log_index, &recalled);
+        // A peer whose own directory is stale may remember entries that the cluster has never committed.
+        let is_peer_stale = start.is_superseded_by(store.start_of(peer));
+        let is_stale = store.start().is_superseded_by(known)
+            || (!is_peer_stale && response.acknowledged > last_log_index);
         let mut written = self.voting.write(move |store| store.peer_started(peer, start)).await;
         if is_stale {
             warn!(
                 node_id = peer,
-                acknowledged = recalled.acknowledged,
+                acknowledged = response.acknowledged,
                 last_log_index,
-                "stale data directory (restored from a backup, or excluded?); resyncing from the leader"
+                "stale data directory (restored from a backup?); resyncing from the leader"
             );
             self.peers.forget_acknowledged();
             written = written.and(self.voting.forget(known).await);

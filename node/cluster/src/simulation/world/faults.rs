@@ -55,7 +55,9 @@ pub(super) enum Data {
     /// The data directory is empty.
     Wiped,
     /// The data directory was replaced by an old copy.
-    Old,
+    Copy,
+    /// Like `Copy`, but the files keep their creation times, as with a snapshot of the whole disk.
+    Snapshot,
 }
 
 /// An event that is scheduled after a fault, usually to repair it.
@@ -74,8 +76,8 @@ pub(super) enum Later {
 }
 
 impl Fault {
-    /// How long a machine stays switched off in `LoseMachine`, or partitioned in `CutOff`. The other nodes
-    /// exclude an absent machine after a timeout, and this value is longer than that timeout.
+    /// How long a machine stays switched off in `LoseMachine`, or partitioned in `CutOff`. That is longer than
+    /// any process waits for its lease.
     const AWAY_FOR_MS: u64 = 80_000;
 
     /// The maximum duration of a randomly chosen fault. Faults that take long to detect may last twice as
@@ -142,9 +144,10 @@ impl Fault {
                 Self::Flap { links, times: random.random_range(2..8), every_ms: random.random_range(20..700) }
             }
             37..57 => {
-                let data = match random.random_range(0..3) {
-                    0 if !has_forgotten => Data::Wiped,
-                    1 if !has_forgotten && world.nodes[&node].copy.is_some() => Data::Old,
+                let data = match random.random_range(0..6) {
+                    0 | 1 if !has_forgotten => Data::Wiped,
+                    2 if !has_forgotten && world.nodes[&node].copy.is_some() => Data::Copy,
+                    3 if !has_forgotten && world.nodes[&node].copy.is_some() => Data::Snapshot,
                     _ => Data::Kept,
                 };
                 Self::Kill { nodes: vec![node], data, for_ms }
@@ -191,9 +194,9 @@ impl Fault {
                 for id in nodes {
                     world.kill(id);
                     match data {
-                        Data::Wiped => world.forget(id, false),
-                        Data::Old if world.others_know_start(id) => world.forget(id, true),
-                        Data::Kept | Data::Old => world.copy(id),
+                        Data::Wiped | Data::Copy => world.forget(id, data),
+                        Data::Snapshot if world.others_know_start(id) => world.forget(id, data),
+                        Data::Kept | Data::Snapshot => world.copy(id),
                     }
                 }
             }
@@ -280,7 +283,7 @@ impl Later {
                 // event.
                 if world.nodes[&node].is_damaged {
                     world.kill(node);
-                    world.forget(node, false);
+                    world.forget(node, Data::Wiped);
                 }
                 world.start(node);
             }

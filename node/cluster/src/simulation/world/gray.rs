@@ -18,7 +18,7 @@ use statedb::{NodeId, NodeState, Owner};
 use verdict::{Evidence, Verdict};
 
 use super::faults::Fault;
-use super::{ACKNOWLEDGED_EARLY_AFTER_MS, Node, Summary, World};
+use super::{Node, Summary, UNDISTURBED_MS, World};
 use crate::raft::RaftNode;
 use crate::simulation::clients::Violation;
 use crate::simulation::network::Link;
@@ -31,6 +31,10 @@ pub(in crate::simulation) const SLOW_ELECTION_SEED: u64 = GRAY_SEEDS.start - 1;
 
 /// The longest sync in `run_slow_election`: four times the `disk_sync_max` of the `fast` profile.
 const SLOW_SYNC_MAX_MS: u64 = 400;
+
+/// The time for `run_slow_election`, in syncs. An election and its first commit take five, and the first
+/// candidate can be interrupted before the nodes know how slow the disks are.
+const SLOW_ELECTION_SYNCS: u64 = 12;
 
 /// The time that `holdfast status` may take to notice a gray fault, in addition to `node_down_after`. It is
 /// made up of the interval between two test commits (canaries), the extra second before a commit counts as
@@ -87,7 +91,7 @@ impl World {
     /// Runs a simulation with gray faults. `number` is the seed's offset from the first gray seed.
     pub(super) fn run_gray(&mut self, number: u64) -> Result<Summary, Violation> {
         self.begin()?;
-        self.run_for(ACKNOWLEDGED_EARLY_AFTER_MS)?;
+        self.run_for(UNDISTURBED_MS)?;
         let kinds: Vec<Gray> = match usize::try_from(number).ok().and_then(|number| GRAY.get(number)) {
             Some(kind) => vec![*kind],
             None => {
@@ -122,13 +126,12 @@ impl World {
 
     /// Kills the leader while the other nodes' disks are slow, and checks that:
     ///
-    /// - the election does not wait for Raft votes to be synced. The time limit allows the new leader to
-    ///   commit an entry, but leaves no room for syncing the votes as well;
+    /// - the candidates do not keep interrupting each other while their votes are synced;
     /// - the surviving nodes keep their service leases. The election takes longer than a lease lasts, so they
     ///   must extend each other's leases (interim leases).
     pub(super) fn run_slow_election(&mut self) -> Result<Summary, Violation> {
         self.begin()?;
-        self.run_for(ACKNOWLEDGED_EARLY_AFTER_MS)?;
+        self.run_for(UNDISTURBED_MS)?;
         let mut healthy = self.services();
         let leader = self.leader().ok_or("there is no leader")?;
         healthy.remove(&leader);
@@ -136,7 +139,7 @@ impl World {
             Fault::SlowDisk { node, sync_max_ms: SLOW_SYNC_MAX_MS, for_ms: FOR_MS }.happen(self);
         }
         Fault::LosePower { nodes: vec![leader], for_ms: FOR_MS }.happen(self);
-        self.run_for(3 * SLOW_SYNC_MAX_MS)?;
+        self.run_for(SLOW_ELECTION_SYNCS * SLOW_SYNC_MAX_MS)?;
         let commits = |raft: &RaftNode| raft.leading().is_some_and(|leading| leading.caught_up);
         if !self.nodes.values().any(|node| self.read_raft(node, commits) == Some(true)) {
             return Err("no new leader has committed an entry".to_owned());

@@ -10,7 +10,7 @@ use rand::RngExt;
 use rand::seq::IteratorRandom;
 
 use super::faults::Fault;
-use super::{ACKNOWLEDGED_EARLY_AFTER_MS, LOST_ENTRIES_AWAITED_MS, Node, SETTLE_TIMEOUT_MS, Summary, World};
+use super::{Node, SETTLE_TIMEOUT_MS, Summary, UNDISTURBED_MS, World};
 use crate::members::Members;
 use crate::simulation::clients::Violation;
 use crate::simulation::network;
@@ -42,8 +42,8 @@ impl World {
     /// moment while the voters are joint, which means that both the old and the new set of voters are in
     /// effect.
     fn change_members(&mut self, before: &Members) -> Result<Arc<Members>, Violation> {
-        if self.acknowledges_early && self.random.random() {
-            (0..ACKNOWLEDGED_EARLY_AFTER_MS).try_for_each(|_| self.step(false))?;
+        if self.random.random() {
+            (0..UNDISTURBED_MS).try_for_each(|_| self.step(false))?;
         }
         let mut wanted = before.regular();
         let change = if wanted.len() <= self.random.random_range(3..=4) {
@@ -59,7 +59,7 @@ impl World {
         self.note(format!("{change:?}"));
         self.fault_without_lost_disk();
         let mut is_disturbed = false;
-        for _ in 0..SETTLE_TIMEOUT_MS + LOST_ENTRIES_AWAITED_MS {
+        for _ in 0..SETTLE_TIMEOUT_MS {
             if self.now_ms.is_multiple_of(REQUEST_INTERVAL_MS) {
                 let asked =
                     self.nodes.values().filter_map(|node| node.process.as_ref()).choose(&mut self.random);
@@ -94,7 +94,7 @@ impl World {
     fn add_machine(&mut self, id: u64, members: &Members) {
         let like = self.nodes.values().next().expect("there are nodes").machine.clone();
         let disk = Disk::new(self.random.random(), super::SYNC_MAX_MS[1]);
-        let machine = Machine { id, disk, boot: 1, wrong_s: Arc::default(), ..like };
+        let machine = Machine { id, disk, wrong_s: Arc::default(), ..like };
         let configured = members.regular().into_iter().chain([id]).collect();
         let node = Node::new(machine, configured, self.dir.path());
         // Create the data directory now, because a fault may try to copy it before the process has started.

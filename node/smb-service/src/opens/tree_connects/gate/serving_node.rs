@@ -447,9 +447,7 @@ impl Root {
             Vec::from_iter(unguarded.map(|open| open.description.durable_file_id))
         });
         for open in unguarded {
-            gate.proposer
-                .propose_synced(Request::Unprotect { open, reason: CloseReason::OtherDevice })
-                .await?;
+            gate.proposer.propose(Request::Unprotect { open, reason: CloseReason::OtherDevice }).await?;
         }
         Ok(())
     }
