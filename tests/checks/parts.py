@@ -141,6 +141,7 @@ def release_tests():
     yield "chaos", [chaos("pair", 10, 1), chaos("cluster", 6, 1), chaos("pair", 5, 1, "--upgrade")]
     yield "busy-clients", [busy_clients(f"--site {site} --samba 4.25 --rounds 2") for site in SITES]
     yield "site-faults", [chaos(site, 4, 1, "--only outage,all-in-turn") for site in SITES]
+    yield "power-cuts", [chaos(site, 4, 1, "--only site-power-cut --sync-delay 8") for site in SITES]
     yield "gray-faults", [chaos(site, 4, 1, "--gray") for site in SITES]
     yield "real-storage", [chaos("cluster", 3, 1, f"--storage {kind}") for kind in ["cephfs", "glusterfs"]]
     yield "manual-sample", [
@@ -201,6 +202,8 @@ def search_chaos():
             yield optimised(chaos(site, 12, new_seed(), option))
         yield optimised(real_programs(f"--site {site}"))
     yield optimised(real_programs("--site cluster --kernel old"))
+    for site in SITES:
+        yield optimised(chaos(site, 100, new_seed(), "--only site-power-cut --sync-delay 8"))
     yield optimised(chaos("cluster", 10, new_seed(), "--resize"))
     for storage in ["cephfs", "cephfs-module", "glusterfs", "glusterfs-module"]:
         yield optimised(chaos("cluster", 20, new_seed(), f"--storage {storage}"))

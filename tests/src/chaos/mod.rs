@@ -18,6 +18,7 @@
 //! The test checks only that responses are correct, not that they are fast. The report lists the times.
 
 mod conflicting_requests;
+mod counter;
 mod excuse;
 mod files;
 mod gray;
@@ -26,6 +27,7 @@ mod late_client;
 mod oracle;
 mod report;
 mod rivals;
+mod saver;
 mod schedule;
 mod shared_database;
 mod shared_state;
@@ -54,10 +56,12 @@ pub use report::Report;
 pub use schedule::{Fault, Round};
 
 use self::{
+    counter::{Counter, CountingClient},
     excuse::InjectedFault,
     files::{KnownFile, Presence},
     late_client::LateClient,
     rivals::{Register, Rival},
+    saver::Saver,
     shared_state::{ClientState, Connected, Known, Phase, ReconnectingClient, SharedState, share_at},
     stale_cache::{Page, Reader, Writer},
     storage::Storage,
@@ -111,16 +115,22 @@ enum Role {
     Reader,
     Writer,
     LateClient,
+    Saver,
+    Counter,
 }
 
 /// The clients that each share gets in addition to its ordinary workers.
 const SPECIALISTS: [Role; 6] =
     [Role::Rival, Role::Rival, Role::Rival, Role::Reader, Role::Writer, Role::LateClient];
 
+/// The clients that each share also gets in a run with [`Fault::SitePowerCut`].
+const FOR_SITE_POWER_CUTS: [Role; 2] = [Role::Saver, Role::Counter];
+
 /// Returns the share index and the role of each client in a run.
-fn roles(workers: usize, shares: usize) -> Vec<(usize, Role)> {
+fn roles(workers: usize, shares: usize, more: &[Role]) -> Vec<(usize, Role)> {
     let workers = (0..workers).map(|number| (number % shares, Role::Worker));
-    let specialists = (0..shares).flat_map(|share| SPECIALISTS.map(|role| (share, role)));
+    let specialists =
+        (0..shares).flat_map(|share| SPECIALISTS.iter().chain(more).map(move |role| (share, *role)));
     workers.chain(specialists).collect()
 }
 
@@ -163,10 +173,11 @@ pub async fn run(options: Options) -> Result<Report> {
         bail!("the fault \"{fault}\" does not fit --storage");
     }
     let rounds = schedule::schedule(options.seed, options.rounds, &options.only);
-    let has_power_cuts = rounds.iter().any(|round| round.fault == Fault::PowerCut);
+    let cuts_site = options.only.contains(&Fault::SitePowerCut);
+    let has_power_cuts = cuts_site || rounds.iter().any(|round| round.fault == Fault::PowerCut);
     let file_system = (has_power_cuts && FileSystem::Ext4.can_be_mounted()).then_some(FileSystem::Ext4);
     let power_cuts_left_out = has_power_cuts && file_system.is_none();
-    if power_cuts_left_out && options.only == [Fault::PowerCut] {
+    if power_cuts_left_out && (cuts_site || options.only == [Fault::PowerCut]) {
         bail!("a power cut needs a file system of its own, and this machine cannot mount one");
     }
     let mut chaos = Chaos::begin(options, file_system).await?;
@@ -225,11 +236,14 @@ impl Chaos {
         let are_all_active = options.cluster.clusterd && options.cluster.clustering == Clustering::Ctdb;
         options.cluster.smbd.shares_apart.extend(are_all_active.then(|| shared_database::SHARE.to_owned()));
         options.cluster.log_pipes |= options.only.contains(&Fault::BlockedLog);
+        let cuts_site = options.only.contains(&Fault::SitePowerCut);
+        options.cluster.disks.lose_power = cuts_site;
         let mut cluster = Cluster::start(options.cluster.clone()).await?;
         let fills_run_dirs = options.only.contains(&Fault::FullRun);
         let run_dirs = if fills_run_dirs { gray::mount_run_dirs(&mut cluster).await? } else { Vec::new() };
         let site = cluster.site();
-        let roles = roles(options.clients, options.shares);
+        let roles =
+            roles(options.clients, options.shares, if cuts_site { &FOR_SITE_POWER_CUTS } else { &[] });
         let states = roles.iter().map(|&(share, role)| ClientState {
             share,
             comes_late: role == Role::LateClient,
@@ -238,6 +252,8 @@ impl Chaos {
         let shared = Arc::new(SharedState::new(&options, &cluster, storage, states.collect()));
         let registers: Vec<_> = shares.iter().map(|share| Arc::new(Register::of_share(share))).collect();
         let pages: Vec<_> = shares.iter().map(|share| Arc::new(Page::new(format!("{share}-page")))).collect();
+        let counted = if cuts_site { &shares[..] } else { &[] };
+        let counters = Vec::from_iter(counted.iter().map(|share| Arc::new(Counter::of_share(share))));
         // The `ceph` module of Samba 4.17 fails a CLOSE after a write to another user's file, so with that
         // module the SMB user must own the files.
         let has_ceph_module = options.cluster.fs.is_some_and(|fs| fs.kind == FsKind::CephfsModule);
@@ -246,6 +262,7 @@ impl Chaos {
         // creation.
         for (number, share) in shares.iter().enumerate() {
             let contested = registers[number].iter().map(Register::path).chain([pages[number].path()]);
+            let contested = contested.chain(counters.get(number).map(|counter| counter.path()));
             for name in worker::shared_files(share).chain(contested.map(str::to_owned)) {
                 let path = site.dir_of(share).join(name);
                 let created = fs::write(&path, "");
@@ -270,8 +287,15 @@ impl Chaos {
                 Role::Reader => tokio::spawn(Reader::new(machine, Arc::clone(&pages[share])).run(shared)),
                 Role::Writer => tokio::spawn(Writer::new(machine, Arc::clone(&pages[share])).run(shared)),
                 Role::LateClient => tokio::spawn(LateClient::new(machine).run(shared)),
+                Role::Saver => tokio::spawn(Saver::new(machine).run(shared)),
+                Role::Counter => {
+                    tokio::spawn(CountingClient::new(machine, Arc::clone(&counters[share])).run(shared))
+                }
             }
         });
+        let clients = clients.chain(counters.iter().zip(&shares).map(|(counter, share)| {
+            tokio::spawn(Arc::clone(counter).count_locally(Arc::clone(&shared), site.dir_of(share)))
+        }));
         let database = Arc::new(shared_database::Database::new(cluster.len()));
         let user = |node| tokio::spawn(Arc::clone(&database).run(node, Arc::clone(&shared)));
         let clients = clients.chain((0..cluster.len()).filter(|_| are_all_active).map(user)).collect();
@@ -426,7 +450,7 @@ impl Chaos {
         let leader = if self.options.cluster.protected { self.cluster.leader().await? } else { serving };
         Ok(match round.fault {
             Fault::Leader => (vec![leader], "leads"),
-            Fault::AllInTurn => (self.cluster.members(), "all"),
+            Fault::AllInTurn | Fault::SitePowerCut => (self.cluster.members(), "all"),
             Fault::TwoNodes | Fault::OneWay => {
                 (vec![serving, (serving + 1) % self.cluster.len()], "serves, and the next")
             }
@@ -472,6 +496,7 @@ impl Chaos {
         match round.fault {
             Fault::Outage => self.outage(round, victims[0]).await?,
             Fault::AllInTurn => self.restart_all_in_turn(round).await?,
+            Fault::SitePowerCut => self.cluster.start_all().await?,
             Fault::Pause | Fault::CutOff | Fault::Sidecar => {
                 time::sleep(TIMEOUT).await;
                 self.shared.set_suspects(victims);
@@ -623,7 +648,7 @@ impl Chaos {
     async fn cause(&mut self, round: Round, victims: &[usize]) -> Result<(Instant, Vec<usize>)> {
         let shared = Arc::clone(&self.shared);
         let _unmounted = match round.fault {
-            Fault::PowerCut => Some(shared.mounted.write().await),
+            Fault::PowerCut | Fault::SitePowerCut => Some(shared.mounted.write().await),
             _ => None,
         };
         let there = self.shared.client_states(|states| {
@@ -644,6 +669,7 @@ impl Chaos {
                 | Fault::SidecarForAMoment
                 | Fault::Outage
                 | Fault::AllInTurn
+                | Fault::SitePowerCut
         );
         self.move_addresses(round, if stays { &[] } else { victims });
         let mut displaced: Vec<usize> = there.iter().map(|(client, _)| *client).collect();
@@ -707,6 +733,10 @@ impl Chaos {
                 self.cluster.fs().fail_mds();
             }
             Fault::PowerCut => self.cut_power(victims[0])?,
+            Fault::SitePowerCut => {
+                self.cluster.cut_power_of_site()?;
+                self.note_power_cut(0..self.shares.len());
+            }
             Fault::Move => {
                 let node = (0..self.cluster.len()).find(|node| !victims.contains(node));
                 self.shared.set_homes(vec![node; self.shares.len()]);
@@ -739,7 +769,12 @@ impl Chaos {
             (0..self.shares.len()).filter(|&share| self.serving(share) == node).collect();
         self.cluster.kill(node)?;
         self.cluster.lose_page_cache_of(|name| served.iter().any(|&share| self.shares[share] == name))?;
-        for share in served {
+        self.note_power_cut(served);
+        Ok(())
+    }
+
+    fn note_power_cut(&self, shares: impl IntoIterator<Item = usize>) {
+        for share in shares {
             let storage = &self.shared.storage[share];
             storage.lost_power();
             self.shared.oracle.count(|account| account.power_cuts.push(storage.mode));
@@ -749,7 +784,6 @@ impl Chaos {
             ));
         }
         self.shared.set_suspects(&[]);
-        Ok(())
     }
 
     /// Stops all clients, checks that the opens and files match what the clients were promised, and syncs the

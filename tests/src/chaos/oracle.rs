@@ -161,6 +161,11 @@ pub(super) struct Account {
     pub(super) changes: u64,
     /// One entry for each time that a share lost its page cache, with the durability mode of that share.
     pub(super) power_cuts: Vec<DurabilityMode>,
+    /// How many files were saved with a mark for deletion that was cancelled in the end.
+    pub(super) saved_files: u64,
+    /// How often SMB clients and local programs have added to a counter.
+    pub(super) smb_counts: u64,
+    pub(super) local_counts: u64,
     pub(super) claimed_again: u64,
     pub(super) files_checked: u64,
     pub(super) lease_checks: u64,

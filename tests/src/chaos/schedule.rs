@@ -75,6 +75,10 @@ pub enum Fault {
     /// SIGKILL of all nodes in a random order. They start again in another random order.
     #[display("all nodes, in turn")]
     AllInTurn,
+    /// All machines lose power at once. Their disks and the shares lose all unsynced changes. In a run with
+    /// this fault, clients also save files as browsers do, and share a lock with a local program. Needs root.
+    #[display("power cut of the site")]
+    SitePowerCut,
     /// The links of a node drop large packets. Heartbeats still arrive.
     #[display("large packets dropped")]
     LargePackets,

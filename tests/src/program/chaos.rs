@@ -101,6 +101,9 @@ struct Arguments {
     /// The values of holdfast:durability, which are assigned to the shares in rotation.
     #[arg(long, value_name = "MODE", value_delimiter = ',', default_value = "strict,relaxed")]
     durability: Vec<DurabilityMode>,
+    /// Delay every sync of the sidecars by this many milliseconds.
+    #[arg(long, value_name = "MS", default_value_t = 0)]
+    sync_delay: u64,
     #[command(flatten)]
     cluster: ClusterArguments,
     /// Run without Holdfast. This is a control run, which is expected to fail.
@@ -186,6 +189,7 @@ impl Arguments {
         if let Some(program) = &self.upgrade_from {
             cluster.release = Release::Build(std::path::absolute(program)?);
         }
+        cluster.disks.sync_delay = Duration::from_millis(self.sync_delay);
         cluster.log.clone_from(&self.log);
         Ok(cluster)
     }
