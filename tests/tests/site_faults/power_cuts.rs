@@ -23,10 +23,9 @@ async fn the_last_lock_and_the_last_saved_file_outlive_a_power_cut_of_the_site()
         open.flush().await.unwrap();
     }
     wait::let_pass("the time until the files are at rest", Duration::from_secs(3)).await;
-    let range = [LockElement::exclusive(0, 10)];
-    locked.lock(&range).await.unwrap();
     saved.set_delete_pending(false).await.unwrap();
     saved.close().await.unwrap();
+    locked.lock(&[LockElement::exclusive(0, 10)]).await.unwrap();
 
     cluster.cut_power_of_site().unwrap();
     cluster.start_all().await.unwrap();
