@@ -260,12 +260,21 @@ impl<'a> Server<'a> {
         // recover and keep its buffered writes.
         let is_replaceable = fault.result == CheckResult::Fails && !fault.demand.is_in_use;
         match self.cluster.storage_state(self.id)? {
-            StorageState::Due => Some(Step::Fence),
+            StorageState::Due => self.has_lost_buffers(fault).then_some(Step::Fence),
             StorageState::Attached | StorageState::Released if is_replaceable && self.in_force.is_some() => {
                 Some(Step::Remount)
             }
             _ => None,
         }
+    }
+
+    /// Whether a fence may discard what a faulty mount has buffered. Storage that orders writes would take
+    /// them from a mount that only hangs, so they get the same grace as those of a silent machine.
+    fn has_lost_buffers(&self, fault: &Check) -> bool {
+        let terms = self.cluster.state.fence_terms(self.id);
+        !terms.orders_writes
+            || fault.result != CheckResult::Hangs
+            || fault.has_lasted() >= Duration::from_millis(terms.grace.0)
     }
 
     /// Fences a node that a failed mount keeps from releasing the storage, if it has another mount that
@@ -278,7 +287,8 @@ impl<'a> Server<'a> {
         // The storage may return in time, and the mount then keeps its buffered writes.
         let has_waited = self.cluster.ages.of_entry(client.changed_at) >= STORAGE_FAILS_FOR;
         let fault = mounts()
-            .find(|check| has_waited && check.is_fault() && check.has_lasted() >= STORAGE_FAILS_FOR)?;
+            .find(|check| has_waited && check.is_fault() && check.has_lasted() >= STORAGE_FAILS_FOR)
+            .filter(|check| self.has_lost_buffers(check))?;
         let reason = format!(
             "the probe \"{}\" fails, and the clients of \"{}\" wait for it",
             fault.probe, working.probe

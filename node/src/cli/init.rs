@@ -96,6 +96,7 @@ pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
             .run(samba, None, init.topology == Some(Topology::AllActive))
             .context("nothing was written")?;
     }
+    init.preflight.check_fence(config).context("nothing was written")?;
     if !init.from_ctdb {
         check_public_addresses(config)?;
     }

@@ -97,6 +97,13 @@ fn check(join: &Join, token: &Token, address: &str) -> anyhow::Result<anyhow::Re
         false => machine::listen(address, own_configuration(path)?.node.listen)?,
     };
     let (preview, samba) = ask(joining::preview(path, token, listener.is_some().then_some(address)))?;
+    if token.is_file_server && !remote {
+        let config =
+            if path.exists() { own_configuration(path)? } else { toml::from_str(&preview.configuration)? };
+        if let Err(error) = preflight.check_fence(&config) {
+            return Ok(Err(error));
+        }
+    }
     Ok(match (&preview.unreachable, samba) {
         (Some(why), _) if !preflight.ignore_problems => Err(anyhow!(
             "{} cannot connect to this machine at {address} ({}): open that port in the firewall, or give another --address",

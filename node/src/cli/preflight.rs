@@ -29,6 +29,14 @@ pub(super) struct Preflight {
 }
 
 impl Preflight {
+    /// Fails if this machine could not be fenced as its own options file says.
+    pub(super) fn check_fence(&self, config: &daemon::config::Config) -> anyhow::Result<()> {
+        match &config.storage {
+            Some(storage) if !self.ignore_problems => storage.check_own_fence(),
+            _ => Ok(()),
+        }
+    }
+
     /// Prints what is wrong or unchecked, and fails if there is a problem. The first node has no `preview`.
     /// `is_all_active` says whether the first node is set up to serve its shares together with the others.
     pub(super) fn run(

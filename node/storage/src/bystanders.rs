@@ -1,27 +1,136 @@
-//! Finds other programs that use the same mount as `smbd`. A fence of this node would affect those programs
-//! too. The search reads only `/proc`, so a hung mount cannot block it.
+//! Protects other programs that use the same mount as `smbd`. A fence of this node discards their unsynced
+//! writes, so it must not come sooner than the storage's own eviction would. The search for them reads only
+//! `/proc`, so a hung mount cannot block it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
+use shim_protocol::proc_stat::ProcStat;
+use statedb::StorageState;
 use support::mounts::{Mount, Mounts};
+use support::os;
+use tokio::time::sleep;
+use tracing::debug;
+
+use crate::Storage;
 
 /// Name prefixes of Samba's programs and of the storage clients. These processes are not reported.
 const OWN_PROGRAMS: [&str; 7] = ["smbd", "cleanupd", "samba-", "rpcd_", "ctdb", "ceph-fuse", "glusterfs"];
+
+/// The shortest pause between two searches, and the pause between two syncs for programs that they miss.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// A search is followed by a pause that is at least this many times as long.
+const PAUSE_PER_SEARCH: u32 = 50;
+
+/// How long a program counts after it was last seen. Its writes outlive it, and a job that runs a series of
+/// short programs is seen only now and then.
+const REMEMBERED_FOR: Duration = Duration::from_mins(5);
+
+/// For each mount point, when each program was last seen there. `None` before the first search.
+pub(crate) type Bystanders = Option<BTreeMap<String, BTreeMap<String, Instant>>>;
+
+impl Storage {
+    /// Looks for other programs on the shares' mounts. Runs forever, unless there is no fence, or one that
+    /// hits the whole machine, where a separate mount would not help them.
+    pub(crate) async fn watch_bystanders(&self) {
+        if self.driver().is_some() && !self.fence_hits_whole_machine() {
+            tokio::join!(self.search_repeatedly(), self.sync_for_unseen_programs());
+        }
+    }
+
+    async fn search_repeatedly(&self) {
+        loop {
+            let began = Instant::now();
+            if let Some(mounts) = self.mounts_of_shares() {
+                let found = if mounts.is_empty() {
+                    BTreeMap::new()
+                } else {
+                    os::run_detached(move || of(&mounts)).await
+                };
+                let mut known = self.bystanders.lock();
+                let known = known.get_or_insert_default();
+                for (point, names) in found {
+                    known.entry(point).or_default().extend(names.into_iter().map(|name| (name, began)));
+                }
+                known.values_mut().for_each(|names| names.retain(|_, seen| seen.elapsed() < REMEMBERED_FOR));
+                known.retain(|_, names| !names.is_empty());
+            }
+            sleep((began.elapsed() * PAUSE_PER_SEARCH).clamp(INTERVAL, REMEMBERED_FOR / 20)).await;
+        }
+    }
+
+    fn mounts_of_shares(&self) -> Option<Vec<Mount>> {
+        let mut mounts =
+            Vec::from_iter(self.shares.lock().as_ref()?.iter().filter_map(|it| it.mount.clone()));
+        mounts.sort_by_key(|mount| mount.device);
+        mounts.dedup_by_key(|mount| mount.device);
+        Some(mounts)
+    }
+
+    /// A program can write and exit between two searches, and the kernel would keep its data for half a
+    /// minute. A sync does not reach the buffers of a FUSE client.
+    async fn sync_for_unseen_programs(&self) {
+        while self.time_for_bystanders().is_some() && !self.mounts.points.is_empty() {
+            sleep(INTERVAL).await;
+            let own = self.fencer.client(self.context.replica.id());
+            let is_of_kernel = |mount: &Mount| !mount.file_system.starts_with("fuse");
+            if self.context.lease.runs()
+                && own.is_some_and(|own| own.state == StorageState::Attached)
+                && self.mounts_of_shares().is_some_and(|mounts| mounts.iter().any(is_of_kernel))
+                && self.has_bystanders() == Some(false)
+                && self.mounts.fault().is_none()
+                && let Err(error) = self.mounts.sync().await
+            {
+                debug!(%error, "cannot sync the storage");
+            }
+        }
+    }
+
+    /// `None` if that is not known yet.
+    pub(crate) fn has_bystanders(&self) -> Option<bool> {
+        self.bystanders.lock().as_ref().map(|known| !known.is_empty())
+    }
+
+    /// How long this machine may be silent before it is fenced, while other programs use its mounts. `None`
+    /// if they make no difference, as when the administrator has set that time.
+    pub(crate) fn time_for_bystanders(&self) -> Option<Duration> {
+        if self.config.as_ref()?.fence_after_ms.is_some() { None } else { self.driver()?.keeps_buffers_for() }
+    }
+
+    /// Returns a warning for each mount that other programs use.
+    pub(crate) fn about_bystanders(&self) -> Vec<String> {
+        let delay =
+            self.time_for_bystanders().map(|time| format!(", so a failover waits {} s", time.as_secs()));
+        let delay = delay.unwrap_or_default();
+        let describe = |(point, names): (&String, &BTreeMap<String, Instant>)| {
+            let names =
+                Vec::from_iter(names.keys().take(5).map(|name| name.escape_debug().to_string())).join(", ");
+            format!(
+                "other programs use {point} ({names}), and a fence would discard their unsynced writes{delay}: give Samba a mount of its own, see docs/operating/storage.md"
+            )
+        };
+        self.bystanders.lock().iter().flatten().map(describe).collect()
+    }
+}
 
 /// For each mount point, returns the names of the programs that use the mount, apart from those in
 /// `OWN_PROGRAMS`. A program uses a mount if it has an open file or its working directory there. Access
 /// through a bind mount or from a container counts too, because it goes through the same storage client. The
 /// call blocks.
-pub(crate) fn of(mounts: &[Mount]) -> BTreeMap<String, BTreeSet<String>> {
+fn of(mounts: &[Mount]) -> BTreeMap<String, BTreeSet<String>> {
     let mut found = BTreeMap::<_, BTreeSet<_>>::new();
     let mut namespaces = BTreeMap::new();
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     for pid in entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok()) {
         let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
         let Ok(namespace) = fs::read_link(format!("/proc/{pid}/ns/mnt")) else { continue };
-        if OWN_PROGRAMS.iter().any(|own| name.starts_with(own)) {
+        // The sidecar's own children probe and sync the mounts.
+        let is_child =
+            || ProcStat::of(pid.into()).ok().flatten().is_none_or(|it| it.parent == std::process::id());
+        if OWN_PROGRAMS.iter().any(|own| name.starts_with(own)) || is_child() {
             continue;
         }
         let table =

@@ -51,6 +51,12 @@ const FENCED_FOR_S: f64 = 157_680_000.0;
 /// The MDS options that must be enabled. Without them, an evicted client can still write to the OSDs.
 const NEEDED_OPTIONS: [&str; 2] = ["mds_session_blocklist_on_evict", "mds_session_blocklist_on_timeout"];
 
+/// The default `session_timeout` of a file system. An MDS evicts no silent client sooner.
+const SESSION_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// How often an MDS looks for sessions that have timed out (`mds_tick_interval`).
+const MDS_TICK: Duration = Duration::from_secs(5);
+
 /// The maximum number of session records that one log entry removes.
 const REMOVED_MAX: usize = 4096;
 
@@ -59,6 +65,8 @@ pub(crate) struct Ceph {
     replica: Replica,
     /// The id of the Ceph cluster that this node's commands reach. It is `None` before the first check.
     fsid: Mutex<Option<String>>,
+    /// The longest `session_timeout` of its file systems.
+    session_timeout: Mutex<Duration>,
 }
 
 #[async_trait]
@@ -88,6 +96,10 @@ impl Driver for Ceph {
         Ok(receipt::with_tag(&addresses, node, self.replica.authenticator()))
     }
 
+    fn keeps_buffers_for(&self) -> Option<Duration> {
+        Some(*self.session_timeout.lock() + MDS_TICK)
+    }
+
     fn mount_traits(&self) -> MountTraits {
         MountTraits {
             statfs_may_hang_for: MONITOR_TIMEOUT,
@@ -100,6 +112,8 @@ impl Driver for Ceph {
         let mut ceph = Connection::open()?;
         let fsid = ceph.fsid().await?;
         *self.fsid.lock() = Some(fsid.clone());
+        let session_timeout = ceph.session_timeout().await?;
+        *self.session_timeout.lock() = session_timeout.unwrap_or(SESSION_TIMEOUT);
         // Check that we are allowed to change the blocklist, by removing a dummy address that no client has.
         ceph.run(&[blocklist("rm", "192.0.2.0:0/1")]).await?;
         self.update_own_sessions(&mut ceph, &fsid).await?;
@@ -209,7 +223,7 @@ impl Driver for Ceph {
 
 impl Ceph {
     pub(crate) fn new(replica: Replica) -> Self {
-        Self { replica, fsid: Mutex::default() }
+        Self { replica, fsid: Mutex::default(), session_timeout: Mutex::new(SESSION_TIMEOUT) }
     }
 
     /// The mount points whose sessions were ended when this node was fenced.

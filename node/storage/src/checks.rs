@@ -17,12 +17,12 @@ use tokio::time::sleep;
 
 use self::schedule::{Circumstances, Lookup, Schedule};
 use crate::config::{Recognised, RootsInUse, SharesOnStorage, StorageConfig, StorageKind, decisive, section};
-use crate::driver::OtherHosts;
+use crate::driver::{OtherHost, OtherHosts};
 use crate::fuse::FuseClient;
 use crate::mounts::{Fault, mount_at, own_fuse_clients, seal};
 use crate::objections::machine_of;
 use crate::watchdog::Watchdog;
-use crate::{Storage, bystanders, unfenceable};
+use crate::{Storage, unfenceable};
 
 const KIND: Kind = Kind {
     topic: Topic::Fence,
@@ -37,8 +37,8 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a check that found no problem. It is long because a check takes a second of CPU time.
 const INTERVAL_OF_WORKING_FENCE: Duration = Duration::from_secs(60);
 
-/// How often all processes are searched for users of the mounts.
-const BYSTANDERS_INTERVAL: Duration = Duration::from_secs(15);
+/// How often the findings about the mount points are renewed.
+const MOUNT_POINTS_INTERVAL: Duration = Duration::from_secs(15);
 
 impl Storage {
     /// Returns the current findings about fences and mounts, without accessing the storage.
@@ -200,7 +200,8 @@ impl Storage {
             .map(|(id, _)| NodeId(id))
             .filter(|id| *id != replica.id() && self.fencer.client(*id).is_some());
         let has_watchdog = |id| replica.read(|state| state.fence_terms(id).watchdog.0 > 0);
-        let describe = |id| Some((machine_of(replica, id).ok()?.host.to_string(), has_watchdog(id)));
+        let host = |node| OtherHost { node, has_watchdog: has_watchdog(node) };
+        let describe = |id| Some((machine_of(replica, id).ok()?.host.to_string(), host(id)));
         let other_hosts = others.filter_map(describe).collect();
         replica.read(|state| {
             let sessions = state.fence_target(replica.id()).into_iter().flat_map(|own| &own.sessions);
@@ -212,7 +213,7 @@ impl Storage {
         })
     }
 
-    /// Makes the directory under each mount immutable (see [`seal`]), and periodically looks for other
+    /// Makes the directory under each mount immutable (see [`seal`]), and periodically reports other
     /// programs that use the mounts. Runs forever, unless the storage needs no fence.
     pub(crate) async fn watch_mount_points(&self) {
         let mut unsealed = self.mounts.points.clone();
@@ -230,11 +231,11 @@ impl Storage {
                 }
                 unsealed.push(point);
             }
-            texts.extend(self.about_bystanders().await);
+            texts.extend(self.about_bystanders());
             texts.extend(self.about_dependent_mounts().await);
             let findings = texts.into_iter().map(|text| Topic::MountUsers.finding(text)).collect();
             self.context.survey.set(Topic::MountUsers, Found { findings, ..Found::default() });
-            sleep(BYSTANDERS_INTERVAL).await;
+            sleep(MOUNT_POINTS_INTERVAL).await;
         }
     }
 
@@ -249,27 +250,6 @@ impl Storage {
                 other.point, mount.point
             ))
         })
-    }
-
-    /// Returns warnings about other programs that use Samba's mounts, because a fence would discard the
-    /// unsynced writes of those programs. Each warning advises giving Samba a separate mount. That would not
-    /// help if a fence affects the whole machine, so there are no warnings in that case.
-    async fn about_bystanders(&self) -> Vec<String> {
-        let mut mounts =
-            Vec::from_iter(self.shares.lock().iter().flatten().filter_map(|found| found.mount.clone()));
-        mounts.sort_by_key(|mount| mount.device);
-        mounts.dedup_by_key(|mount| mount.device);
-        if mounts.is_empty() || self.fence_hits_whole_machine() {
-            return Vec::new();
-        }
-        let describe = |(point, names): (String, BTreeSet<String>)| {
-            let names =
-                Vec::from_iter(names.iter().take(5).map(|name| name.escape_debug().to_string())).join(", ");
-            format!(
-                "other programs use {point} ({names}), and a fence would discard their unsynced writes: give Samba a mount of its own, see docs/operating/storage.md"
-            )
-        };
-        os::run_detached(move || bystanders::of(&mounts)).await.into_iter().map(describe).collect()
     }
 
     /// Checks the shares and mounts of this node, and returns the findings. The driver's own findings are

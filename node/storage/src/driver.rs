@@ -17,8 +17,15 @@ use crate::context::{SmbServer, StorageIds};
 use crate::fencer::Fence;
 use crate::mounts::{MountTraits, OwnMounts};
 
-/// The host names of the other file servers, and whether each has recorded a running watchdog.
-pub(crate) type OtherHosts = BTreeMap<String, bool>;
+/// The other file servers, by their host names.
+pub(crate) type OtherHosts = BTreeMap<String, OtherHost>;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct OtherHost {
+    pub(crate) node: NodeId,
+    /// Whether it has recorded a running watchdog.
+    pub(crate) has_watchdog: bool,
+}
 
 /// Fences other nodes from one kind of storage, and brings this node back after it was fenced itself.
 ///
@@ -31,6 +38,12 @@ pub(crate) trait Driver: Debug + Send + Sync {
     /// See [`Fence::delay`].
     fn delay(&self) -> Duration {
         Duration::ZERO
+    }
+
+    /// How long the storage itself keeps the buffered writes of a silent client valid. `None` if the fence
+    /// does not shorten such a time.
+    fn keeps_buffers_for(&self) -> Option<Duration> {
+        None
     }
 
     /// Whether a fence hits every program on the machine, and not just the storage clients that `smbd` uses.

@@ -11,7 +11,8 @@
 //! | `objections` | asks a node before it is fenced |
 //! | `own_client` | attaches, releases and replaces this node's client of the storage |
 //! | `terms` | records when and how this node is to be fenced |
-//! | `checks`, `bystanders` | find unsafe settings, and other users of a mount, before a failure |
+//! | `checks` | finds unsafe settings before a failure |
+//! | `bystanders` | protects the writes of other programs on the same mount |
 //! | `unfenceable` | finds volumes that no fence covers |
 //! | `driver` | defines the interface that `ceph`, `gluster` and `agent` implement |
 //! | `drbd` | checks the replicas of DRBD, which needs no driver |
@@ -55,6 +56,7 @@ use parking_lot::Mutex;
 use statedb::{NodeId, State};
 
 use self::agent::Agents;
+use self::bystanders::Bystanders;
 use self::ceph::Ceph;
 use self::config::{Recognised, StorageConfig, StorageKind};
 use self::context::Context;
@@ -88,6 +90,7 @@ pub struct Storage {
     /// The protected shares whose kind of storage has been recognised, as `smbd` sees them. `None` until the
     /// shares have been checked for the first time.
     shares: Mutex<Option<Vec<Recognised>>>,
+    bystanders: Mutex<Bystanders>,
     /// The `StorageClient::changed_at` value of the last fence from which this sidecar has recovered. The
     /// sidecar remembers the value so that it cleans up only once after each fence.
     lifted_fence: AtomicU64,
@@ -131,6 +134,7 @@ impl Storage {
             config,
             mounts,
             shares: Mutex::default(),
+            bystanders: Mutex::default(),
             lifted_fence: AtomicU64::default(),
             is_stopped: AtomicBool::default(),
             is_leaving_for_good: AtomicBool::default(),
@@ -162,6 +166,7 @@ impl Storage {
             self.follow_own_client(),
             self.follow_terms(),
             self.watch_mount_points(),
+            self.watch_bystanders(),
             self.follow_remounts(),
             self.end_client_without_lease(),
             self.follow_demand(),
@@ -186,7 +191,11 @@ fn new_driver(config: &StorageConfig, data_dir: &Path, context: &Context) -> Opt
     match config.kind {
         StorageKind::Cephfs => Some(Box::new(Ceph::new(context.replica.clone()))),
         StorageKind::Glusterfs => Some(Box::new(Gluster::new(data_dir, context.client_wait_max))),
-        StorageKind::FenceAgent => Some(Box::new(Agents(config.agents_dir.clone()))),
+        StorageKind::FenceAgent => Some(Box::new(Agents {
+            dir: config.agents_dir.clone(),
+            data_dir: data_dir.to_owned(),
+            replica: context.replica.clone(),
+        })),
         StorageKind::Drbd | StorageKind::SelfFencing => None,
     }
 }

@@ -9,6 +9,7 @@ use support::program::stdout_of;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
+use crate::config::StorageConfig;
 use crate::context::Context;
 use crate::driver::Driver;
 use crate::mounts::is_in_a_unit;
@@ -64,7 +65,7 @@ impl Storage {
         // working.
         let is_stopped = self.is_stopped.load(Ordering::Relaxed) && !self.fence_hits_whole_machine();
         let grace = match self.has_buffers() && !is_stopped {
-            true => config.grace(replica.timeouts().now().node_down_after()),
+            true => self.grace(config, recorded),
             false => Duration::ZERO,
         };
         // `is_identified` says whether all storage sessions of `smbd` are known, and is computed from the
@@ -88,6 +89,17 @@ impl Storage {
             in_flight_max: Millis::from(in_flight_max),
             watchdog: watchdog.map_or(recorded.watchdog, Millis::from),
         }
+    }
+
+    fn grace(&self, config: &StorageConfig, recorded: FenceTerms) -> Duration {
+        let node_down_after = self.context.replica.timeouts().now().node_down_after();
+        let of_bystanders = match (self.time_for_bystanders(), self.has_bystanders()) {
+            (Some(time), Some(true)) => time.saturating_sub(node_down_after),
+            // A restarted sidecar has not looked for them yet.
+            (Some(_), None) => Duration::from_millis(recorded.grace.0),
+            _ => Duration::ZERO,
+        };
+        config.grace(node_down_after).max(of_bystanders)
     }
 
     /// Whether this node may have buffered writes that outlive `smbd`, and that a fence would discard. Also

@@ -2,16 +2,16 @@
 //! management controller.
 //!
 //! A node feeds its watchdog while it may write to the storage, and while it has shown that its writes have
-//! ended. So [`RESET_WITHIN`] after the end of its lease, its writes have ended or its machine has been
-//! reset. The other nodes only have to wait for that time ([`statedb::FenceTerms::watchdog`]).
+//! ended. So [`Watchdog::reset_within`] after the end of its lease, its writes have ended or its machine has
+//! been reset. The other nodes only have to wait for that time ([`statedb::FenceTerms::watchdog`]).
 //!
 //! Linux also feeds a watchdog when its device is closed, as it is when a hung sidecar is killed. So the
-//! timeout is only half of that time while the device is open. A sidecar that has to stop feeding sets the
-//! timeout to the time that is left, and closes the device at once.
+//! timeout is only half of [`SPARED_FOR`] while the device is open. A sidecar that has to stop feeding sets
+//! the timeout to the time that is left, and closes the device at once.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::fd::AsRawFd;
+mod device;
+
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -24,13 +24,14 @@ use support::os;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
+use self::device::Device;
 use crate::context::Context;
 use crate::driver::Driver;
 use crate::{POLL_INTERVAL, Storage, may_have_clients};
 
-/// How soon after the last feeding the machine is reset. It leaves a node without a lease [`IN_FLIGHT_MAX`]
-/// for an outage, and about as long again to show that its writes have ended.
-const RESET_WITHIN: Duration = Duration::from_secs(20);
+/// How long after the last feeding the machine is reset, at the earliest. It leaves a node without a lease
+/// [`IN_FLIGHT_MAX`] for an outage, and about as long again to show that its writes have ended.
+const SPARED_FOR: Duration = Duration::from_secs(20);
 
 /// How long a process without a lease may wait with a write in flight.
 pub(crate) const IN_FLIGHT_MAX: Duration = Duration::from_secs(10);
@@ -52,12 +53,12 @@ enum State {
     /// The text says why.
     Failed(String),
     Open {
-        file: File,
+        device: Device,
         fed_at: Instant,
         at_exit: AtExit,
     },
-    /// It runs, and is not fed.
-    Closed,
+    /// It runs, and is not fed. The time of its reset is unknown if an earlier sidecar has left it so.
+    Closed(Option<Duration>),
 }
 
 /// What the watchdog does when its device is closed.
@@ -74,7 +75,7 @@ impl Watchdog {
         let note = memory_dir.join("watchdog");
         let noted = fs::read_to_string(&note).unwrap_or_default();
         let (device, state) = match noted.strip_prefix(&os::start_id().to_string()) {
-            Some(running) => (running.into(), State::Closed),
+            Some(running) => (running.into(), State::Closed(None)),
             None => (configured?, State::Untried),
         };
         Some(Self { device, note, state: Mutex::new(state) })
@@ -83,9 +84,10 @@ impl Watchdog {
     /// How long the other nodes have to wait, or zero if the watchdog does not run. `None` if that is not
     /// known yet.
     pub(crate) fn reset_within(&self) -> Option<Duration> {
-        match *self.state.lock() {
+        match &*self.state.lock() {
             State::Untried => None,
-            State::Open { .. } | State::Closed => Some(RESET_WITHIN),
+            State::Open { device, .. } => Some(device.reset_within()),
+            State::Closed(time) => *time,
             State::Failed(_) => Some(Duration::ZERO),
         }
     }
@@ -101,22 +103,24 @@ impl Watchdog {
 
     /// Whether the watchdog would reset the machine if the sidecar exited now.
     pub(crate) fn outlives_sidecar(&self) -> bool {
-        matches!(*self.state.lock(), State::Closed | State::Open { at_exit: AtExit::Runs, .. })
+        matches!(*self.state.lock(), State::Closed(_) | State::Open { at_exit: AtExit::Runs, .. })
     }
 
     /// Opening the device feeds it too, so only this function may do that.
     pub(crate) fn feed(&self, at_exit: AtExit) {
         let mut state = self.state.lock();
-        let (file, before) = match std::mem::replace(&mut *state, State::Untried) {
-            State::Open { file, at_exit, .. } => (Ok(file), Some(at_exit)),
-            _ => (self.open(), None),
+        let (device, before) = match std::mem::replace(&mut *state, State::Untried) {
+            State::Open { device, at_exit, .. } => (Ok(device), Some(at_exit)),
+            _ => (Device::open(&self.device), None),
         };
-        *state = match file.and_then(|file| write(&file, at_exit).map(|()| file)) {
-            Ok(file) => State::Open { file, fed_at: Instant::now(), at_exit },
+        let device = match device.and_then(|device| device.feed(at_exit).map(|()| device)) {
+            Ok(device) => device,
             Err(error) => return *state = State::Failed(format!("{error:#}")),
         };
+        let reset_within = device.reset_within();
+        *state = State::Open { device, fed_at: Instant::now(), at_exit };
         if before != Some(at_exit) {
-            info!(device = %self.device.display(), ?at_exit, "feeding the watchdog");
+            info!(device = %self.device.display(), ?at_exit, ?reset_within, "feeding the watchdog");
             // Without the note, the next sidecar still has the options file.
             _ = match at_exit {
                 AtExit::Runs => fs::write(&self.note, format!("{}{}", os::start_id(), self.device.display())),
@@ -125,30 +129,19 @@ impl Watchdog {
         }
     }
 
-    fn open(&self) -> Result<File> {
-        let file = File::options().append(true).open(&self.device)?;
-        let configured = require_magic_close(&file)
-            // An outage must not be the first to try the timeout that `close` needs.
-            .and_then(|()| set_timeout(&file, RESET_WITHIN - FEED_INTERVAL))
-            .and_then(|()| set_timeout(&file, RESET_WITHIN / 2));
-        if configured.is_err() {
-            _ = write(&file, AtExit::Stops);
-        }
-        configured.map(|()| file)
-    }
-
-    /// Closes the device. A watchdog that goes on resets the machine [`RESET_WITHIN`] after the last feeding.
+    /// Closes the device. A watchdog that goes on spares the machine for [`SPARED_FOR`] after the last
+    /// feeding.
     fn close(&self) {
         let mut state = self.state.lock();
-        let State::Open { file, fed_at, at_exit } = &*state else { return };
+        let State::Open { device, fed_at, at_exit } = &*state else { return };
         if *at_exit == AtExit::Stops {
             return *state = State::Untried;
         }
-        if let Err(error) = set_timeout(file, RESET_WITHIN.saturating_sub(fed_at.elapsed())) {
+        if let Err(error) = device.spare_for(SPARED_FOR.saturating_sub(fed_at.elapsed())) {
             warn!("the watchdog may reset this machine earlier than necessary: {error:#}");
-            _ = set_timeout(file, RESET_WITHIN / 2);
+            _ = device.spare_for(SPARED_FOR / 2);
         }
-        *state = State::Closed;
+        *state = State::Closed(Some(device.reset_within()));
     }
 }
 
@@ -159,39 +152,6 @@ impl Drop for Feeding<'_> {
     fn drop(&mut self) {
         self.0.close();
     }
-}
-
-fn write(mut device: &File, at_exit: AtExit) -> Result<()> {
-    Ok(device.write_all(if at_exit == AtExit::Stops { b"V" } else { b"." })?)
-}
-
-/// The kind of the requests in linux/watchdog.h.
-const IOCTL_KIND: u32 = b'W' as u32;
-
-#[expect(unsafe_code, reason = "a watchdog is configured by ioctl(2)")]
-fn require_magic_close(device: &File) -> Result<()> {
-    /// `struct watchdog_info`, which begins with its options.
-    type Info = [u32; 10];
-    const HAS_MAGIC_CLOSE: u32 = 0x100;
-
-    let mut info = Info::default();
-    // SAFETY: these are WDIOC_GETSUPPORT and its type.
-    let result = unsafe { libc::ioctl(device.as_raw_fd(), libc::_IOR::<Info>(IOCTL_KIND, 0), &raw mut info) };
-    ensure!(result == 0, "it is no watchdog: {}", io::Error::last_os_error());
-    ensure!(info[0] & HAS_MAGIC_CLOSE != 0, "it would stop when the sidecar crashes");
-    Ok(())
-}
-
-/// Sets the timeout of a device, in whole seconds. This feeds it too.
-#[expect(unsafe_code, reason = "a watchdog is configured by ioctl(2)")]
-fn set_timeout(device: &File, timeout: Duration) -> Result<()> {
-    let wanted = u32::try_from(timeout.as_secs())?;
-    let mut set = wanted;
-    // SAFETY: these are WDIOC_SETTIMEOUT and its type.
-    let result = unsafe { libc::ioctl(device.as_raw_fd(), libc::_IOWR::<u32>(IOCTL_KIND, 6), &raw mut set) };
-    ensure!(result == 0, "its timeout cannot be set to {wanted} s: {}", io::Error::last_os_error());
-    ensure!(set == wanted, "it has a timeout of {set} s instead of {wanted} s");
-    Ok(())
 }
 
 impl Storage {

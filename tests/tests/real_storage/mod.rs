@@ -1,6 +1,7 @@
 //! The storage's part in a failover.
 
 mod buffers;
+mod bystanders;
 mod cephfs;
 mod clocks;
 mod fence_agents;

@@ -1,6 +1,7 @@
 //! Faults of the site: its switch, its power, its firewall, and machines that do not come back.
 
 mod authority;
+mod fences;
 mod majorities;
 mod nfs;
 mod outages;

@@ -1,5 +1,6 @@
 //! A machine without power, whose management controller has none either.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use harness::benchmark::TenFiles;
@@ -10,15 +11,22 @@ use tempfile::TempDir;
 use crate::prelude::*;
 use crate::real_storage::Logged;
 
-/// Lets an ordinary file answer the requests of a watchdog. It resets nothing.
+/// Lets an ordinary file answer the requests of a watchdog with the identity `DRIVER`, and writes each setting
+/// to the file. It resets nothing.
 const HARMLESS_WATCHDOG: &str = r#"
     #include <linux/watchdog.h>
+    #include <stdio.h>
     #include <sys/syscall.h>
     #include <unistd.h>
     int ioctl(int fd, unsigned long request, void *argument) {
-        if (request == WDIOC_GETSUPPORT) return *(unsigned *)argument = WDIOF_MAGICCLOSE, 0;
-        return request == WDIOC_SETTIMEOUT ? 0 : syscall(SYS_ioctl, fd, request, argument);
+        static const struct watchdog_info info = { WDIOF_MAGICCLOSE | WDIOF_PRETIMEOUT, 0, "DRIVER" };
+        if (request == WDIOC_GETSUPPORT) return *(struct watchdog_info *)argument = info, 0;
+        if (request == WDIOC_SETTIMEOUT) return dprintf(fd, " timeout=%d ", *(int *)argument), 0;
+        if (request == WDIOC_SETPRETIMEOUT) return dprintf(fd, " early=%d ", *(int *)argument), 0;
+        return syscall(SYS_ioctl, fd, request, argument);
     }"#;
+
+const SOFTDOG: &str = "Software Watchdog";
 
 /// The pair, with a management controller that reports its status, but cannot switch.
 struct Site {
@@ -31,8 +39,17 @@ struct Site {
 impl Site {
     /// `more` gives the further fences of a node from the directory and the node's host name.
     async fn start(options: ClusterOptions, more: impl Fn(&Path, &str) -> String) -> Self {
+        Self::with_driver(SOFTDOG, options, more).await.unwrap()
+    }
+
+    async fn with_driver(
+        driver: &str,
+        options: ClusterOptions,
+        more: impl Fn(&Path, &str) -> String,
+    ) -> anyhow::Result<Self> {
         let machines = Vec::from_iter((0..3).map(|_| Arc::new(Machine::separate())));
-        let (dir, library) = (tempfile::tempdir().unwrap(), Preload::compile(HARMLESS_WATCHDOG).unwrap());
+        let (dir, library) =
+            (tempfile::tempdir()?, Preload::compile(&HARMLESS_WATCHDOG.replace("DRIVER", driver))?);
         let (agent, program) = (dir.path().join("fence_ipmilan"), dir.path().join("holdfast"));
         write_program(&agent, "grep -q action=reboot && sleep 500; true");
         let holdfast = harness::shipped("holdfast").unwrap_or(PROGRAM.into());
@@ -44,7 +61,12 @@ impl Site {
         }
         let storage = Some(format!("kind = 'fence-agent'\nagents_dir = {:?}", dir.path()));
         let options = ClusterOptions { storage, release: Release::Build(program), ..options.on(&machines) };
-        Self { cluster: Logged(Cluster::start(options).await.unwrap()), machines, dir, _library: library }
+        Ok(Self { cluster: Logged(Cluster::start(options).await?), machines, dir, _library: library })
+    }
+
+    /// What the watchdog of a node has been told.
+    fn told(&self, node: usize) -> String {
+        fs::read_to_string(self.dir.path().join(self.machines[node].sh("hostname") + ".watchdog")).unwrap()
     }
 }
 
@@ -73,13 +95,36 @@ fn a_watchdog_saves_the_handles_of_a_machine_without_power() {
         let mut site = Site::start(pair(), harmless_watchdog).await;
         assert!(pull_the_plug(&mut site).await >= Duration::from_secs(22), "it may not have been reset yet");
         // A sidecar that is stopped leaves no watchdog running.
-        let last_fed = |node: usize| {
-            let device = site.dir.path().join(site.machines[node].sh("hostname") + ".watchdog");
-            fs::read_to_string(device).unwrap().pop().unwrap()
-        };
-        assert_eq!(last_fed(1), '.');
+        assert!(site.told(1).ends_with('.'));
         site.cluster.0.stop_sidecar(1).await.unwrap();
-        assert_eq!(last_fed(1), 'V');
+        assert!(site.told(1).ends_with('V'));
+    });
+}
+
+#[test(Samba, Networks, Long)]
+fn no_handle_moves_before_the_second_expiry_of_intels_watchdog() {
+    in_network(async {
+        let mut site = Site::with_driver("iTCO_wdt", pair(), harmless_watchdog).await.unwrap();
+        let waited = pull_the_plug(&mut site).await;
+        let told = site.told(0);
+        let timeouts = told.split(' ').filter_map(|word| word.strip_prefix("timeout=")?.parse::<u64>().ok());
+        assert!(waited.as_secs() > 2 * timeouts.max().unwrap(), "{waited:?} after {told}");
+        assert!(told.starts_with(" early=0 "), "a pretimeout could panic the machine: {told}");
+    });
+}
+
+#[test(Samba, Networks, Long)]
+fn init_and_join_refuse_a_machine_without_its_watchdog() {
+    in_network(async {
+        for (node, command) in [(0, "holdfast init"), (1, "holdfast join")] {
+            let count = Cell::new(0);
+            let fence = |dir: &Path, host: &str| {
+                let lacks_it = count.replace(count.get() + 1) == node;
+                harmless_watchdog(dir, host) + if lacks_it { ".missing" } else { "" }
+            };
+            let error = format!("{:#}", Site::with_driver(SOFTDOG, pair(), fence).await.err().unwrap());
+            assert!(error.contains(command) && error.contains("which this machine does not have"), "{error}");
+        }
     });
 }
 
@@ -91,11 +136,11 @@ fn the_next_agent_is_tried_if_one_hangs() {
 }
 
 #[test(Samba, Networks, Long)]
-fn the_status_warns_if_the_only_fence_is_a_management_controller_or_the_watchdog_is_missing() {
+fn the_status_warns_if_the_only_fence_is_a_management_controller_or_the_watchdog_fails() {
     in_network(async {
         for (more, warning) in [
             ("", "only through that machine's management controller"),
-            ("agent=watchdog\ndevice=/nowhere", "does not run"),
+            ("agent=watchdog\ndevice=/dev/full", "does not run"),
         ] {
             let mut site = Site::start(pair(), |_, _| more.to_owned()).await;
             site.cluster.0.wait_for_warning(1, warning).await.unwrap();

@@ -6,6 +6,7 @@
 //! needs.
 
 use std::process::Stdio;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde::Deserialize;
@@ -93,6 +94,13 @@ impl Connection {
         }
         ensure!(!servers.is_empty(), "Ceph has no file system that is up");
         Ok(servers)
+    }
+
+    /// The longest `session_timeout` of all file systems.
+    pub(super) async fn session_timeout(&mut self) -> Result<Option<Duration>> {
+        let dump = self.ask(json!({"prefix": "fs dump"})).await?;
+        let seconds = list(&dump["filesystems"])?.iter().map(|it| it["mdsmap"]["session_timeout"].as_u64());
+        Ok(seconds.flatten().max().map(Duration::from_secs))
     }
 
     /// Lists the open sessions of all ranks. A session that is not in this list has ended.

@@ -1,0 +1,169 @@
+//! One fence agent: how it is called, and what it switches.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use support::program::{last_lines, run, stdout_of};
+use tokio::process::Command;
+use tokio::sync::OnceCell;
+use tracing::warn;
+
+use crate::PROGRAM_TIMEOUT;
+
+/// How the names of the agents begin, after `fence_`, that talk to a machine's own management controller.
+const MANAGEMENT_CONTROLLERS: &str = "amt cisco_ucs drac idrac ilo imm ipmilan irmc redfish rsa rsb";
+
+/// The other agents that end a whole machine: those for hypervisors, clouds and blades, and the message of
+/// SBD.
+const WHOLE_MACHINES: &str = "aliyun alom aws azure bladecenter docker ecloud gce hds_cb hpblade ibm \
+    intelmodular ironic kdump kubevirt ldom lpar nutanix openstack ovh pve rhevm sbd skalar vbox virsh virt \
+    vmware xenapi xvm zvm";
+
+/// The agents for switched outlets.
+const OUTLETS: &str =
+    "apc cdu cyberpower eaton emerson eps ipdu lindypdu netio powerman raritan tripplite wti";
+
+/// The agents that remove a key of a SCSI reservation.
+const RESERVATIONS: &str = "mpath scsi";
+
+/// The options with which agents name what they switch.
+const TARGETS: [&str; 6] = ["ip", "ipaddr", "key", "nodename", "plug", "port"];
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Agent {
+    /// Its position among the agents of its file, from 0.
+    pub(super) position: usize,
+    pub(super) program: String,
+    /// The names and values, as they are written.
+    pub(super) options: Vec<(String, String)>,
+    pub(super) metadata: OnceCell<Option<Metadata>>,
+}
+
+/// What an agent says about itself.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Metadata {
+    /// Whether it cuts off the machine's access to the storage, as `fence_scsi` does, and not its power. Such
+    /// an agent asks for automatic unfencing.
+    pub(super) is_of_storage: bool,
+    /// Whether it lists the action `off`, as the agents of ClusterLabs do. Those return from it only when
+    /// their device says that it is off.
+    pub(super) has_off: bool,
+}
+
+/// What an agent switches. A machine can have several of each kind but the first, and goes on writing until
+/// all of one kind are off.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Switch {
+    Machine,
+    /// The outlet of one power supply.
+    Outlet,
+    /// The machine's key on some disks.
+    Reservation,
+    /// One path to the storage, such as a port of a SAN switch.
+    Path,
+}
+
+impl Agent {
+    pub(super) fn option(&self, name: &str) -> Option<&str> {
+        self.options.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| &**value)
+    }
+
+    /// The rest of the program's name, if that begins with `fence_`.
+    fn standard_name(&self) -> Option<&str> {
+        self.program.rsplit('/').next()?.strip_prefix("fence_")
+    }
+
+    fn is_among(&self, starts: &str) -> bool {
+        self.standard_name().is_some_and(|name| starts.split(' ').any(|start| name.starts_with(start)))
+    }
+
+    /// Whether the agent fails once the machine has lost its power.
+    pub(super) fn needs_power(&self) -> bool {
+        self.is_among(MANAGEMENT_CONTROLLERS)
+    }
+
+    /// Whether both agents are told to switch the same thing. A program without such an option may find its
+    /// target itself, as the other server of a pair.
+    pub(super) fn has_target_of(&self, other: &Self) -> bool {
+        let lines = |agent: &Self| BTreeSet::from_iter(agent.input("").lines().map(str::to_owned));
+        self.program == other.program
+            && TARGETS.iter().any(|name| self.option(name).is_some())
+            && lines(self) == lines(other)
+    }
+
+    /// `all` are the agents of its file.
+    pub(super) async fn switch(&self, all: &[Self]) -> Switch {
+        if self.needs_power() || self.is_among(WHOLE_MACHINES) {
+            return Switch::Machine;
+        }
+        // An unknown agent that may be an outlet counts as one. That mistake can fail a fence, but the
+        // opposite one would leave a machine running.
+        let is_repeated = all.iter().filter(|other| other.program == self.program).count() > 1;
+        match self.metadata().await {
+            Some(Metadata { is_of_storage: true, .. }) if self.is_among(RESERVATIONS) => Switch::Reservation,
+            Some(Metadata { is_of_storage: true, .. }) => Switch::Path,
+            Some(Metadata { has_off: true, .. }) => Switch::Outlet,
+            _ if is_repeated || self.is_among(OUTLETS) => Switch::Outlet,
+            _ => Switch::Machine,
+        }
+    }
+
+    /// The standard input for an action.
+    pub(super) fn input(&self, action: &str) -> String {
+        // With `method=cycle`, a controller's agent returns before the power is off, and the plugs of a list
+        // are cycled one after the other.
+        let must_not_cycle = self.needs_power() || self.option("plug").is_some_and(|it| it.contains(','));
+        let line = |(name, value): &(String, String)| {
+            if must_not_cycle && name.eq_ignore_ascii_case("method") {
+                "method=onoff\n".to_owned()
+            } else if self.standard_name().is_some() {
+                format!("{}={value}\n", name.to_ascii_lowercase())
+            } else {
+                format!("{name}={value}\n")
+            }
+        };
+        String::from_iter(self.options.iter().map(line)) + &format!("action={action}\n")
+    }
+
+    pub(super) async fn run(&self, action: &str, timeout: Duration) -> Result<String> {
+        stdout_of(&[&self.program], &self.input(action), timeout).await
+    }
+
+    /// Runs the action `status`. It fails if the device has no such outlet, which the action `monitor` would
+    /// not notice.
+    pub(super) async fn is_on(&self, timeout: Duration) -> Result<bool> {
+        let why = match run(&mut Command::new(&self.program), &self.input("status"), timeout).await {
+            Ok(output) if let Some(code @ (0 | 2)) = output.status.code() => return Ok(code == 0),
+            Ok(output) => last_lines(output),
+            Err(why) => why,
+        };
+        bail!("{} does not get the status ({why})", self.program)
+    }
+
+    /// Returns `None` if the action `metadata` fails.
+    pub(super) async fn metadata(&self) -> Option<Metadata> {
+        let log = |error: &anyhow::Error| {
+            warn!(
+                "the action `metadata` of {0} failed, so Holdfast assumes that it switches the power, and will not unfence: {error:#}; run `{0} -o metadata`",
+                self.program
+            );
+        };
+        let ask = || async {
+            let text = self.run("metadata", PROGRAM_TIMEOUT).await.inspect_err(log).ok()?;
+            Some(Metadata {
+                is_of_storage: text.contains("automatic=\"1\""),
+                has_off: text.contains("<action name=\"off\""),
+            })
+        };
+        *self.metadata.get_or_init(ask).await
+    }
+
+    pub(super) async fn is_of_storage(&self) -> bool {
+        self.metadata().await.is_some_and(|metadata| metadata.is_of_storage)
+    }
+
+    pub(super) async fn has_off(&self) -> bool {
+        self.metadata().await.is_some_and(|metadata| metadata.has_off)
+    }
+}

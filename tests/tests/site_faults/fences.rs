@@ -1,0 +1,100 @@
+//! A fence counts only if it is true. The agents are the real ones, and their devices are files.
+
+use std::sync::Arc;
+
+use harness::benchmark::TenFiles;
+use harness::machines::Machine;
+use tempfile::TempDir;
+
+use crate::prelude::*;
+use crate::real_storage::Logged;
+
+/// The controllers. Each has a file with its address as the name, and is off without that file.
+const IPMITOOL: &str = r#"cd "${0%/*}"
+while [ "$1" != -H ]; do shift; done
+controller=$2
+shift $(($# - 1))
+if [ "$1" = status ]; then echo "Chassis Power is $(cat "$controller" || echo off)"; exit; fi
+echo "$1" >"$controller"; echo "$controller $1" >>log"#;
+
+/// Runs `fence_dummy`, and then notes if both outlets of a machine are off.
+const OUTLET: &str = r#"fence_dummy; code=$?
+cd "${0%/*}"
+for left in *.left; do [ "$(cat "$left" "${left%left}right")" != offoff ] || echo "${left%.left} dark" >>log; done
+exit $code"#;
+
+struct Site {
+    cluster: Logged,
+    machines: Vec<Arc<Machine>>,
+    dir: TempDir,
+}
+
+impl Site {
+    /// In `fences`, `DIR` and `HOST` stand for the directory of the devices and for the host name.
+    async fn start(fences: &str) -> Self {
+        let machines = Vec::from_iter((0..3).map(|_| Arc::new(Machine::separate())));
+        let dir = tempfile::tempdir().unwrap();
+        write_program(&dir.path().join("ipmitool"), IPMITOOL);
+        write_program(&dir.path().join("outlet"), OUTLET);
+        fs::write(dir.path().join("log"), "").unwrap();
+        for host in machines.iter().map(|machine| machine.sh("hostname")) {
+            for device in ["bmc", "left", "right"] {
+                fs::write(dir.path().join(format!("{host}.{device}")), "on").unwrap();
+            }
+            let text = fences.replace("HOST", &host).replace("DIR", dir.path().to_str().unwrap());
+            fs::write(dir.path().join(&host), text).unwrap();
+            set_mode(&dir.path().join(&host), 0o600);
+        }
+        let storage =
+            format!("kind = 'fence-agent'\nagents_dir = {:?}\nfence_timeout_ms = 25000", dir.path());
+        let options = ClusterOptions { storage: Some(storage), ..pair().on(&machines) };
+        Self { cluster: Logged(Cluster::start(options).await.unwrap()), machines, dir }
+    }
+
+    /// Cuts the serving node off. Returns how many handles come back, and what has been switched by then.
+    async fn cut_off(&mut self) -> (usize, String) {
+        let cluster = &self.cluster.0;
+        let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+        self.machines[0].drop_packets(true);
+        let (reclaimed, _) = files.move_to(cluster, 1).await.unwrap();
+        let log = fs::read_to_string(self.dir.path().join("log")).unwrap();
+        (reclaimed, log.replace(&self.machines[0].sh("hostname"), "HOST"))
+    }
+}
+
+fn controller(address: &str) -> String {
+    format!("agent=fence_ipmilan\nipmitool_path=DIR/ipmitool\npower_wait=0\nip={address}\n")
+}
+
+#[test(Samba, Packages(&["fence-agents"]), Networks, Long)]
+fn a_controller_that_says_off_for_a_running_node_is_red_and_moves_no_handle() {
+    in_network(async {
+        let mut site = Site::start(&controller("HOST.typo")).await;
+        let status = site.cluster.0.wait_for_warning(1, "is off while that machine runs").await.unwrap();
+        assert!(!status.is_protected, "{status:?}");
+        assert_eq!(site.cut_off().await, (0, String::new()));
+    });
+}
+
+/// The control.
+#[test(Samba, Packages(&["fence-agents"]), Networks, Long)]
+fn the_right_controller_is_green_and_saves_the_handles() {
+    in_network(async {
+        let mut site = Site::start(&controller("HOST.bmc")).await;
+        site.cluster.0.wait_for_protection(1).await.unwrap();
+        assert_eq!(site.cut_off().await, (10, "HOST.bmc off\nHOST.bmc on\n".to_owned()));
+    });
+}
+
+#[test(Samba, Packages(&["fence-agents"]), Networks, Long)]
+fn both_power_supplies_are_off_at_once_with_a_file_from_windows() {
+    in_network(async {
+        let outlet = |side| format!("Agent = DIR/outlet\r\nstatus_file = DIR/HOST.{side}\r\n");
+        let mut site = Site::start(&format!("\u{feff}{}{}", outlet("left"), outlet("right"))).await;
+        site.cluster.0.wait_for_protection(1).await.unwrap();
+        let (reclaimed, log) = site.cut_off().await;
+        assert!(reclaimed == 10 && log.starts_with("HOST dark"), "{reclaimed} after {log:?}");
+        let state = format!("cat {:?}/$(hostname).left {0:?}/$(hostname).right", site.dir.path());
+        wait::until!(site.machines[0].sh(&state) == "onon", "power for the machine");
+    });
+}
