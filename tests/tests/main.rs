@@ -35,6 +35,7 @@ mod many_opens;
 mod membership;
 mod moved_addresses;
 mod no_harm;
+mod old_backups;
 mod ordinary_days;
 mod prelude;
 mod production;

@@ -69,6 +69,9 @@ pub(super) struct Manifest {
     pub(super) has_settings: bool,
     /// Warnings about parts that are missing or may be outdated. `holdfast restore` prints them again.
     pub(super) warnings: Vec<String>,
+    /// What a restore has changed in the files of an earlier release.
+    #[serde(skip)]
+    pub(super) notes: Vec<String>,
 }
 
 /// The contents of a backup while it is being collected.
@@ -125,6 +128,7 @@ pub(super) fn run(backup: &Backup) -> anyhow::Result<()> {
         has_key: config.key_file().exists(),
         has_settings,
         warnings: collected.warnings,
+        notes: Vec::new(),
     };
     collected.archive.0.insert(MANIFEST.into(), Entry::private(serde_json::to_vec_pretty(&manifest)?));
     collected.archive.save(&backup.file)?;
@@ -136,7 +140,7 @@ pub(super) fn run(backup: &Backup) -> anyhow::Result<()> {
 impl Backup {
     /// Prints a summary of the archive. Fails with [`NeedsAttention`] if there are warnings.
     pub(super) fn print(&self, manifest: &Manifest, advice: &str) -> anyhow::Result<()> {
-        let Manifest { node_id, has_ca, has_key, has_settings, warnings, .. } = manifest;
+        let Manifest { node_id, has_ca, has_key, has_settings, warnings, notes, .. } = manifest;
         let time = rfc3339(manifest.unix_ms).unwrap_or_default();
         let has_databases = manifest.databases.is_some();
         let mut text = format!("The backup of node {node_id} from {time} has its configuration, and:\n");
@@ -148,10 +152,11 @@ impl Backup {
         ] {
             text += &format!("  {what:27}{}\n", if is_there { "yes" } else { otherwise });
         }
+        text.extend(notes.iter().map(|note| format!("note: {}\n", printable(note))));
         text.extend(warnings.iter().map(|warning| format!("warning: {}\n", printable(warning))));
         let document = json!({
             "file": self.file.to_string_lossy(), "node_id": node_id, "time": time, "ca": has_ca, "key": has_key,
-            "settings": has_settings, "databases": has_databases, "warnings": warnings,
+            "settings": has_settings, "databases": has_databases, "warnings": warnings, "notes": notes,
         });
         print(&if self.output == Output::Json { document.to_string() } else { text + advice })?;
         if warnings.is_empty() { Ok(()) } else { Err(NeedsAttention::as_printed().into()) }

@@ -5,6 +5,8 @@
 //! the node cannot start while its record of the cluster's membership is still missing. Repeating the command
 //! completes the restore.
 
+mod old_hooks;
+
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::{DirBuilderExt, symlink};
@@ -26,7 +28,7 @@ use super::backup::{Backup, FILES, FORMAT, KEPT_BESIDE_THE_LOG, MANIFEST, Manife
 /// configuration file.
 const USUAL_DIRS: [&str; 2] = ["/var/lib/holdfast", "/var/lib/holdfast-clusterd"];
 
-/// The format of the backups of release 0.3.0. Only their configuration differs from [`FORMAT`].
+/// The format of the backups of release 0.3.0. Only their configuration and their hooks differ from [`FORMAT`].
 const FORMAT_OF_0_3_0: u32 = 1;
 
 /// The maximum number of unexpected paths that the error message lists.
@@ -68,6 +70,10 @@ pub(super) fn run(restore: &Restore) -> anyhow::Result<()> {
     plan.write().context("the restore is incomplete: remove the cause, and repeat the command")?;
     if let Err(error) = check_node(&plan.manifest.config) {
         plan.manifest.warnings.push(format!("the sidecar will not start until this is corrected: {error:#}"));
+    }
+    let storage = Config::load(&plan.manifest.config).ok().and_then(|config| config.storage);
+    if let Some(Err(error)) = storage.map(|storage| storage.check_own_fence()) {
+        plan.manifest.warnings.push(format!("this machine cannot be fenced: {error:#}"));
     }
     let advice = format!("It is restored, as a node of the cluster {:016x}.\n\n{NEXT}", plan.cluster_id);
     restore.backup.print(&plan.manifest, &advice)
@@ -122,9 +128,29 @@ impl Plan {
         let converted =
             retired::convert(text(&config)?.unwrap_or_default(), text(&node_file)?, self.cluster_id)?;
         let mode = self.entries[&config].mode;
+        // The check of the restored node reports a configuration that cannot be parsed.
+        if let Ok(parsed) = toml::from_str::<Config>(&converted.config) {
+            self.convert_hooks(&parsed.node.hooks_dir);
+        }
+        self.manifest.notes.extend(converted.notes);
         self.entries.insert(config, Entry { mode, content: Some(converted.config.into()) });
         self.entries.insert(node_file, Entry { mode, content: Some(converted.node_file.into()) });
         Ok(())
+    }
+
+    fn convert_hooks(&mut self, dir: &Path) {
+        let Manifest { notes, warnings, .. } = &mut self.manifest;
+        for (path, entry) in self.entries.iter_mut().filter(|(path, _)| path.parent() == Some(dir)) {
+            let Some(content) = &mut entry.content else { continue };
+            // As Latin-1, so that the bytes of any encoding come back as they were.
+            let review = old_hooks::review(&String::from_iter(content.iter().copied().map(char::from)));
+            let about = |text: &str| format!("the hook {} {text}", path.display());
+            warnings.extend(review.warnings.iter().map(|text| about(text)));
+            if let Some((new, what)) = review.change {
+                *content = new.chars().filter_map(|it| u8::try_from(it).ok()).collect();
+                notes.push(about(what));
+            }
+        }
     }
 
     fn database_link(&self) -> Option<PathBuf> {
