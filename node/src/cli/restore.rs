@@ -28,7 +28,8 @@ use super::backup::{Backup, FILES, FORMAT, KEPT_BESIDE_THE_LOG, MANIFEST, Manife
 /// configuration file.
 const USUAL_DIRS: [&str; 2] = ["/var/lib/holdfast", "/var/lib/holdfast-clusterd"];
 
-/// The format of the backups of release 0.3.0. Only their configuration and their hooks differ from [`FORMAT`].
+/// The format of the backups of release 0.3.0. Only their configuration and their hooks differ from
+/// [`FORMAT`].
 const FORMAT_OF_0_3_0: u32 = 1;
 
 /// The maximum number of unexpected paths that the error message lists.

@@ -29,7 +29,8 @@ fn empty_machine(dir: &Path) -> Machine {
          mkdir /run/upper /run/work
          mount -t overlay -o lowerdir=/etc,upperdir=/run/upper,workdir=/run/work none /etc
          test $(stat -f -c %T /etc) = overlayfs; rm -rf /etc/holdfast
-         mkdir -p /var/lib/samba/private /var/log/samba /var/cache/samba /run/samba /run/holdfast /srv/data /srv/dfs
+         mkdir -p /var/lib/samba/private /var/log/samba /var/cache/samba /run/samba /run/holdfast
+         mkdir /srv/data /srv/dfs
          mount --bind {dir:?}/data /srv/data; cp {dir:?}/programs/* /usr/local/sbin
          for user in alice bob; do id $user || useradd --no-create-home $user; done"
     ));
@@ -69,7 +70,8 @@ fn a_pair_of_0_3_0_comes_back_with_its_users_its_links_and_a_hook_that_fences() 
             let (machine, file) = (empty_machine(dir.path()), dir.path().join("backup.tar.gz"));
             fs::write(&file, backup).unwrap();
             machine.sh(&format!(
-                "holdfast restore {file:?} >/run/restored; tar -xOzf {file:?} smb.conf >/etc/samba/smb.conf || true"
+                "holdfast restore {file:?} >/run/restored
+                 tar -xOzf {file:?} smb.conf >/etc/samba/smb.conf || true"
             ));
             machine
         });

@@ -12,7 +12,8 @@ const OUTAGE: Duration = Duration::from_secs(35);
 async fn start_writer(cluster: &mut Cluster) {
     let file = cluster.fs().point.join("journal");
     cluster.fs().machines[0].sh(&format!(
-        "(echo old; until test -e /run/go; do sleep 0.1; done; echo new; exec sleep 600) >{file:?} 2>/dev/null &"
+        "(echo old; until test -e /run/go; do sleep 0.1; done; echo new; exec sleep 600) \
+         >{file:?} 2>/dev/null &"
     ));
     cluster.wait_for_warning(1, "a fence would discard their unsynced writes").await.unwrap();
 }

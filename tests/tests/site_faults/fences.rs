@@ -20,7 +20,9 @@ echo "$1" >"$controller"; echo "$controller $1" >>log"#;
 /// Runs `fence_dummy`, and then notes if both outlets of a machine are off.
 const OUTLET: &str = r#"fence_dummy; code=$?
 cd "${0%/*}"
-for left in *.left; do [ "$(cat "$left" "${left%left}right")" != offoff ] || echo "${left%.left} dark" >>log; done
+for left in *.left; do
+    [ "$(cat "$left" "${left%left}right")" != offoff ] || echo "${left%.left} dark" >>log
+done
 exit $code"#;
 
 struct Site {

@@ -11,8 +11,8 @@ use tempfile::TempDir;
 use crate::prelude::*;
 use crate::real_storage::Logged;
 
-/// Lets an ordinary file answer the requests of a watchdog with the identity `DRIVER`, and writes each setting
-/// to the file. It resets nothing.
+/// Lets an ordinary file answer the requests of a watchdog with the identity `DRIVER`, and writes each
+/// setting to the file. It resets nothing.
 const HARMLESS_WATCHDOG: &str = r#"
     #include <linux/watchdog.h>
     #include <stdio.h>

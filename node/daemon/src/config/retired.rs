@@ -200,7 +200,8 @@ mod tests {
         for (failover, links) in [(false, 0), (true, 1)] {
             let dfs = format!(
                 "[samba]\nrun_dir = '/run'\nsmb_conf = '/smb.conf'\n[samba.dfs]\nshare = 'dfs'\n\
-                 servers = [{{ node = 1, host = 'a' }}]\nlinks = [{{ name = 'plans' }}]\nfailover = {failover}"
+                 servers = [{{ node = 1, host = 'a' }}]\nlinks = [{{ name = 'plans' }}]\n\
+                 failover = {failover}"
             );
             let (config, converted) = load("", &dfs);
             assert_eq!(config.samba.unwrap().dfs.unwrap().links.len(), links);

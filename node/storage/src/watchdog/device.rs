@@ -56,8 +56,8 @@ impl Rounds {
             // Intel's TCO timer resets at its second expiry, and Linux allows for that only in version 1.
             // QEMU emulates version 2.
             "iTCO_wdt" if is_qemu => Self { least: 2, most: 2 },
-            // Which TCO timer a real board has cannot be told, and `wdat_wdt` often drives one. Other devices,
-            // such as `sbsa_gwdt`, can have two stages too.
+            // Which TCO timer a real board has cannot be told, and `wdat_wdt` often drives one. Other
+            // devices, such as `sbsa_gwdt`, can have two stages too.
             _ => Self { least: 1, most: 2 },
         }
     }
