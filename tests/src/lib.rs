@@ -16,6 +16,7 @@ pub mod machines;
 pub mod many_clients;
 pub mod many_opens;
 pub mod net;
+mod own_mount;
 pub mod predictions;
 pub mod preload;
 pub mod process;

@@ -12,6 +12,7 @@ use std::{
     process::Command,
 };
 
+use crate::own_mount::{Frozen, OwnMount};
 use crate::process::stdout_of;
 
 use nix::sched::{CloneFlags, unshare};
@@ -22,8 +23,8 @@ const LEN: u64 = 32 << 20;
 /// A mounted file system. Dropping it thaws and unmounts it.
 #[derive(Debug)]
 pub struct Storage {
-    mounted_at: PathBuf,
-    is_frozen: bool,
+    mount: OwnMount,
+    frozen: Option<Frozen>,
     /// The two devices between which `change_device` alternates, with the mounted device first. The list is
     /// empty until the first change.
     devices: Vec<PathBuf>,
@@ -48,16 +49,16 @@ impl Storage {
 
     fn mount_image(at: &Path, len: u64) -> io::Result<Self> {
         let image = at.with_extension("image");
-        fs::File::create(&image)?.set_len(len)?;
+        // An existing name could lead to somebody's file or device.
+        fs::File::create_new(&image)?.set_len(len)?;
         let made = run("mkfs.ext4", [OsStr::new("-q"), image.as_os_str()]);
-        let made = made.and_then(|_| {
-            run("mount", [OsStr::new("-o"), OsStr::new("loop"), image.as_os_str(), at.as_os_str()])
-        });
+        let arguments = [OsStr::new("-o"), OsStr::new("loop"), image.as_os_str(), at.as_os_str()];
+        let made = made.and_then(|_| OwnMount::new(at, || run("mount", arguments).map(drop)));
         // The image file can be unlinked now, because the mount keeps it open.
         fs::remove_file(&image)?;
-        made?;
+        let mount = made?;
         fs::set_permissions(at, fs::Permissions::from_mode(0o777))?;
-        Ok(Self { mounted_at: at.to_owned(), is_frozen: false, devices: Vec::new() })
+        Ok(Self { mount, frozen: None, devices: Vec::new() })
     }
 
     /// Mounts a small file system in memory over a directory.
@@ -67,8 +68,9 @@ impl Storage {
     pub fn mount_small(at: &Path, mebibytes: u32) -> io::Result<Self> {
         let size = format!("size={mebibytes}m,mode=755");
         let options = ["-t", "tmpfs", "-o", &size, "tmpfs"].map(OsStr::new);
-        run("mount", options.into_iter().chain([at.as_os_str()]))?;
-        Ok(Self { mounted_at: at.to_owned(), is_frozen: false, devices: Vec::new() })
+        let mount =
+            OwnMount::new(at, || run("mount", options.into_iter().chain([at.as_os_str()])).map(drop))?;
+        Ok(Self { mount, frozen: None, devices: Vec::new() })
     }
 
     /// Remounts the file system through a second device, to imitate storage that has different device numbers
@@ -77,7 +79,8 @@ impl Storage {
     /// # Errors
     /// If the file system is in use, or there is no second device.
     pub fn change_device(&mut self) -> io::Result<()> {
-        let at = self.mounted_at.as_os_str();
+        self.mount.root()?;
+        let at = self.mount.dir().as_os_str();
         if self.devices.is_empty() {
             let options = ["--noheadings", "--output", "SOURCE"].map(OsStr::new);
             let first = run("findmnt", options.into_iter().chain([at]))?;
@@ -94,14 +97,15 @@ impl Storage {
         let open = || fs::File::options().read(true).custom_flags(nix::libc::O_EXCL).open(&self.devices[0]);
         wait::try_blocking_until!(open().map(drop), "the release of {at:?}").map_err(io::Error::other)?;
         self.devices.reverse();
-        run("mount", [self.devices[0].as_os_str(), at]).map(drop)
+        self.mount.mount_again(|| run("mount", [self.devices[0].as_os_str(), at]).map(drop))
     }
 
     /// Uses up all space that is left.
     ///
     /// # Errors
-    /// If the filler file cannot be created.
+    /// If the file system is not mounted, or the filler file cannot be created.
     pub fn fill(&self) -> io::Result<()> {
+        self.mount.root()?;
         let mut ballast = fs::File::create(self.ballast())?;
         while ballast.write_all(&[0; 4096]).is_ok() {}
         Ok(())
@@ -116,27 +120,24 @@ impl Storage {
     }
 
     fn ballast(&self) -> PathBuf {
-        self.mounted_at.join("ballast")
+        self.mount.dir().join("ballast")
     }
 
     /// Blocks all writers until [`Storage::thaw`].
     ///
     /// # Errors
-    /// If `fsfreeze` fails.
+    /// If the file system is not mounted, or cannot be frozen.
     pub fn freeze(&mut self) -> io::Result<()> {
-        run("fsfreeze", [OsStr::new("--freeze"), self.mounted_at.as_os_str()])?;
-        self.is_frozen = true;
+        self.frozen = Some(self.mount.freeze()?);
         Ok(())
     }
 
     /// Lets the writers continue.
     ///
     /// # Errors
-    /// If `fsfreeze` fails.
+    /// If the file system is not frozen.
     pub fn thaw(&mut self) -> io::Result<()> {
-        run("fsfreeze", [OsStr::new("--unfreeze"), self.mounted_at.as_os_str()])?;
-        self.is_frozen = false;
-        Ok(())
+        self.frozen.take().ok_or_else(|| io::Error::other("the file system is not frozen"))?.thaw()
     }
 }
 
@@ -215,11 +216,9 @@ impl Drop for Mounted {
 
 impl Drop for Storage {
     fn drop(&mut self) {
-        if self.is_frozen {
-            let _ = self.thaw();
-        }
+        self.frozen = None;
         // A lazy unmount detaches the file system at once, even if a process is still using it.
-        let _ = run("umount", [OsStr::new("--lazy"), self.mounted_at.as_os_str()]);
+        let _ = run("umount", [OsStr::new("--lazy"), self.mount.dir().as_os_str()]);
         // Detach the loop devices. If a device is still in use, the kernel releases it once its last user is
         // gone.
         for device in self.devices.iter().rev() {

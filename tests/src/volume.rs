@@ -3,8 +3,6 @@
 //! All nodes of a test run on one kernel, so a killed node leaves its unsynced changes in a page cache that
 //! the survivors read. A machine that dies loses those changes. [`Volume::cut_power`] simulates that loss.
 
-#![expect(unsafe_code, reason = "no crate wraps the ioctl that shuts a file system down")]
-
 use std::{
     ffi::OsStr,
     fs::{self, File},
@@ -17,8 +15,7 @@ use std::{
     process,
 };
 
-use nix::errno::Errno;
-
+use crate::own_mount::OwnMount;
 use crate::storage::{Mounted, run};
 
 /// The size of the sparse image in bytes. XFS needs 300 MiB.
@@ -67,7 +64,7 @@ impl FileSystem {
 #[derive(Debug)]
 pub struct Volume {
     file_system: FileSystem,
-    mounted_at: PathBuf,
+    mount: OwnMount,
     device: PathBuf,
     /// The backing file of the loop device. It has already been unlinked.
     image: File,
@@ -88,33 +85,32 @@ impl Volume {
         image.as_file().set_len(LEN)?;
         let (mkfs, options) = file_system.mkfs();
         run(mkfs, options.iter().map(OsStr::new).chain([image.path().as_os_str()]))?;
-        mount(&format!("loop,{}", file_system.mount_options()), image.path(), at)?;
+        let options = format!("loop,{}", file_system.mount_options());
+        let mount = OwnMount::new(at, || mount(&options, image.path(), at))?;
         let _mounted = Mounted::over(at.to_owned());
-        let options = ["--noheadings", "--output", "SOURCE"].map(OsStr::new);
-        let device = PathBuf::from(run("findmnt", options.into_iter().chain([at.as_os_str()]))?);
+        let options = ["--noheadings", "--output", "NAME", "--associated"].map(OsStr::new);
+        let device = PathBuf::from(run("losetup", options.into_iter().chain([image.path().as_os_str()]))?);
         let device_in_use = File::open(&device)?;
         fs::set_permissions(at, fs::Permissions::from_mode(0o777))?;
-        let mounted_at = at.to_owned();
         let image = image.into_file();
-        let volume = Self { file_system, mounted_at, device, image, device_in_use, _mounted };
+        let volume = Self { file_system, mount, device, image, device_in_use, _mounted };
         volume.sync()?;
         Ok(volume)
     }
 
     /// The root directory of the file system.
     pub fn dir(&self) -> &Path {
-        &self.mounted_at
+        self.mount.dir()
     }
 
     /// Puts all changes so far on stable storage. The file system then syncs nothing by itself for 30 s.
     ///
     /// # Errors
-    /// If the device fails.
+    /// If the device fails, or the volume is not mounted.
     pub fn sync(&self) -> io::Result<()> {
         // Sync by freezing and thawing the file system. Unlike a plain sync, this also restarts the timer for
         // XFS's periodic log writes, which no mount option controls.
-        let fsfreeze = |option| run("fsfreeze", [OsStr::new(option), self.mounted_at.as_os_str()]).map(drop);
-        fsfreeze("--freeze").and_then(|()| fsfreeze("--unfreeze"))
+        self.mount.freeze()?.thaw()
     }
 
     /// How often the device has been told to flush its cache. On ext4, every sync causes a flush, even if the
@@ -152,7 +148,7 @@ impl Volume {
     /// number.
     ///
     /// # Errors
-    /// If a process goes on using the file system.
+    /// If a process goes on using the file system, or the volume is not mounted.
     pub fn cut_power(&self) -> io::Result<()> {
         self.shut_down()?;
         self.mount_again()
@@ -173,7 +169,7 @@ impl Volume {
     /// Restores a [snapshot](Self::snapshot), including all timestamps of the files.
     ///
     /// # Errors
-    /// If a process goes on using the file system.
+    /// If a process goes on using the file system, or the volume is not mounted.
     pub fn roll_back(&self, snapshot: &File) -> io::Result<()> {
         self.shut_down()?;
         copy_sparse(snapshot, &self.image)?;
@@ -185,20 +181,17 @@ impl Volume {
     /// inherits the descriptor and keeps it until it calls exec.
     fn mount_again(&self) -> io::Result<()> {
         let options = self.file_system.mount_options();
-        let at = &self.mounted_at;
-        wait::try_blocking_until!(mount(options, &self.device, at), "the mount of {}", at.display())
-            .map_err(io::Error::other)
+        let at = self.dir();
+        self.mount.mount_again(|| {
+            wait::try_blocking_until!(mount(options, &self.device, at), "the mount of {}", at.display())
+                .map_err(io::Error::other)
+        })
     }
 
     /// Unmounts the file system without writing anything to the device.
     fn shut_down(&self) -> io::Result<()> {
-        const FS_IOC_SHUTDOWN: libc::Ioctl = 0x8004_587D;
-        const NOLOGFLUSH: u32 = 2;
-        let at = &self.mounted_at;
-        let root = File::open(at)?;
-        // SAFETY: the descriptor is open, and this request reads one `u32` from its argument.
-        Errno::result(unsafe { libc::ioctl(root.as_raw_fd(), FS_IOC_SHUTDOWN, &NOLOGFLUSH) })?;
-        drop(root);
+        self.mount.shut_down()?;
+        let at = self.dir();
         run("umount", [OsStr::new("--lazy"), at.as_os_str()])?;
         // Other tests' mount namespaces may hold copies of the mount, which keep the device busy. Remove and
         // recreate the mount point to detach those copies.

@@ -36,6 +36,7 @@ mod membership;
 mod moved_addresses;
 mod no_harm;
 mod ordinary_days;
+mod own_devices;
 mod prelude;
 mod production;
 mod quorum;

@@ -152,7 +152,7 @@ fn a_watchdog_resets_only_a_machine_without_a_lease_whose_writes_hang() {
         wait::let_pass("an outage of the network", OUTAGE).await;
         switch(false);
         until_logged("the service lease was renewed").await;
-        guest.sh("fsfreeze --freeze /mnt/outer; echo data >/mnt/inner/file").await.unwrap();
+        guest.sh("findmnt --types ext4 /mnt/outer || exit; fsfreeze --freeze /mnt/outer; echo data >/mnt/inner/file").await.unwrap();
         wait::let_pass("storage that hangs", OUTAGE).await;
         assert!(!is_reset(), "{}", guest.console());
         eprintln!("{}", log().await);
