@@ -25,6 +25,7 @@ short-tests:
 
 lint:
 	cargo fmt --all -- --check
+	python3 -B tests/checks/lint_scripts.py
 	nice -n 19 cargo clippy --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS="-D warnings" nice -n 19 cargo doc --workspace --no-deps
 
