@@ -49,6 +49,17 @@ impl Browser {
         self.call("Page.navigate", json!({ "url": url })).await;
     }
 
+    /// Puts another tab in front, and waits until the page has noticed it.
+    pub(crate) async fn hide(&mut self) {
+        self.call("Target.createTarget", json!({ "url": "about:blank" })).await;
+        wait::until!(self.with("html", "document.hidden").await == true, "a hidden page");
+    }
+
+    /// Undoes [`Self::hide`].
+    pub(crate) async fn show(&mut self) {
+        self.call("Page.bringToFront", json!({})).await;
+    }
+
     /// From now on, requests for these files get no response.
     pub(crate) async fn stall(&mut self, files: &[&str]) {
         let patterns = Vec::from_iter(files.iter().map(|file| json!({ "urlPattern": format!("*/{file}*") })));

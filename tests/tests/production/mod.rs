@@ -11,3 +11,4 @@ mod id_mappings;
 mod prometheus;
 mod renewal;
 mod ui;
+mod ui_headline;
