@@ -2,6 +2,8 @@
 //! systems. In each share, one file is deleted before the client returns, and only that file's handle may be
 //! lost.
 
+mod each_module;
+
 use std::iter;
 
 use crate::data_safety::scene::{Mode, Scene};

@@ -8,6 +8,7 @@ pub(crate) mod databases;
 mod layout;
 pub(crate) mod libtdb;
 pub(crate) mod release;
+pub(crate) mod server_connection;
 pub(crate) mod smbd;
 pub(crate) mod symbols;
 pub(crate) mod syslog;

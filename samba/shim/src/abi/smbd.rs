@@ -292,6 +292,11 @@ impl<'a> Conn<'a> {
         unsafe { self.get(|conn| conn.share_number).read() }
     }
 
+    /// The connection's `smbd_server_connection`.
+    pub(super) fn server(self) -> Opaque {
+        self.get(|conn| conn.server)
+    }
+
     /// Whether Samba has made the share from `[homes]`.
     pub(crate) fn is_home(self) -> bool {
         // SAFETY: the function accepts any share number.

@@ -1,7 +1,7 @@
 //! Connects to a share on behalf of a user who has no client connection and has not logged on. This is needed
 //! to finish a dead process's file deletions, and to rehearse a takeover.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::ffi::{CStr, CString, c_int};
 use std::ptr;
 
@@ -12,7 +12,7 @@ use crate::abi::smbd::{self, Conn};
 use crate::abi::status::{self, Status, checked};
 use crate::abi::tevent::Frame;
 use crate::abi::token::{self, Sid};
-use crate::abi::{Opaque, errno, release};
+use crate::abi::{Opaque, errno, release, server_connection};
 
 const FILE_READ_DATA: u32 = 0x1;
 
@@ -42,6 +42,35 @@ pub(super) fn connect<'a>(
     root: &CStr,
     session: Opaque,
 ) -> Result<Conn<'a>, Status> {
+    connect_for(frame, share, root, session, c"")
+}
+
+/// Like [`connect`], for the client with this IP address, which is empty if it is unknown.
+fn connect_for<'a>(
+    frame: &'a Frame,
+    share: c_int,
+    root: &CStr,
+    session: Opaque,
+    client: &CStr,
+) -> Result<Conn<'a>, Status> {
+    CLIENT.set(Some(client.to_owned()));
+    let conn = create_connection(frame, share, root, session);
+    CLIENT.set(None);
+    conn
+}
+
+/// If `conn` is being made by [`connect`], adds what VFS modules expect of a client's connection. Call this
+/// before any other module sees it. Returns false if that has failed.
+pub(super) fn complete(conn: Conn) -> bool {
+    CLIENT.take().is_none_or(|client| server_connection::complete(conn, &client))
+}
+
+fn create_connection<'a>(
+    frame: &'a Frame,
+    share: c_int,
+    root: &CStr,
+    session: Opaque,
+) -> Result<Conn<'a>, Status> {
     // SAFETY: the path is a C string, and the output pointers are writable.
     unsafe {
         let messaging = smbd::global_messaging_context();
@@ -59,6 +88,8 @@ pub(super) fn connect<'a>(
 }
 
 thread_local! {
+    /// The client's address, while a connection waits for [`complete`].
+    static CLIENT: RefCell<Option<CString>> = const { RefCell::new(None) };
     /// This is `Some` while a rehearsal connects to a share. The value is the `errno` of a failed access to
     /// the share's root, or 0. The `errno` is saved because Samba's status does not say why the connection
     /// failed.
@@ -99,15 +130,17 @@ pub(super) fn note_errno() {
     ERRNO.set(ERRNO.get().map(|_| errno()));
 }
 
-/// Like [`connect`], but ignores the share's ACL. The error is an `errno`, or 0 if a VFS module has failed.
+/// Like [`connect_for`], but ignores the share's ACL. The error is an `errno`, or 0 if a VFS module has
+/// failed.
 pub(super) fn connect_unchecked<'a>(
     frame: &'a Frame,
     share: c_int,
     root: &CStr,
     session: Opaque,
+    client: &CStr,
 ) -> Result<Conn<'a>, c_int> {
     ERRNO.set(Some(0));
-    let entered = connect(frame, share, root, session);
+    let entered = connect_for(frame, share, root, session, client);
     let error = ERRNO.take().unwrap_or(0);
     entered.map_err(|_| error)
 }

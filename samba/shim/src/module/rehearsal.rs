@@ -145,7 +145,7 @@ fn rehearse(
         Path::new(OsStr::from_bytes(root.to_bytes())) != Path::new(OsStr::from_bytes(&job.directory));
     let root = if job.is_user_only { c"/" } else { root };
     IS_USER_ONLY.set(job.is_user_only);
-    let enter = || connect_unchecked(frame, share, root, session);
+    let enter = || connect_unchecked(frame, share, root, session, &client_of(job));
     let mut entered = enter();
     // Retry as the user, because root has no privileges on some storage, such as NFS with root_squash.
     // SAFETY: the session exists.

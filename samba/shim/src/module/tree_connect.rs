@@ -309,6 +309,10 @@ fn ask_for(conn: Conn, directory: &[u8], device: u64) -> Option<Reply> {
 
 pub(super) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, user: Word) -> c_int {
     self_fence::before_tree_connect();
+    if !handle.conn().is_none_or(impersonation::complete) {
+        set_errno(libc::ENOMEM);
+        return -1;
+    }
     if let Some(conn) = handle.conn() {
         storage_session::forget(conn);
         sync::forget(conn);
