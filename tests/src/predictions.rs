@@ -113,7 +113,8 @@ impl Score {
             let predicted = unchanged.and_then(|forecast| match forecast.of_handles.get(&fate.id) {
                 // The status counts an open that is not listed as one that would be lost.
                 None if !fate.is_durable => Some("NeverDurable".to_owned()),
-                None | Some(Survival::SeveralOpens) => None,
+                // Unlike a real client, those of the harness also try the other nodes' fixed addresses.
+                None | Some(Survival::SeveralOpens | Survival::FixedAddress) => None,
                 Some(survival) => Some(format!("{survival:?}")),
             });
             match (predicted, fate.has_returned) {

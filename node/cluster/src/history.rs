@@ -141,6 +141,12 @@ impl ReplicatedHistory {
         self.waiting.get(open.0 % WAITING_ROWS)?.failovers.get(&open.0).copied()
     }
 
+    /// The opens that wait for their clients in the failover `id`. The call visits all waiting opens.
+    pub fn waiting_in(&self, id: u64) -> impl Iterator<Item = DurableFileId> {
+        let all = self.waiting.values().flat_map(|row| &row.failovers);
+        all.filter(move |(_, failover)| **failover == id).map(|(open, _)| DurableFileId(*open))
+    }
+
     /// Returns the most recent history record which says that the cluster closed `open`, or `None` if no such
     /// record is retained.
     #[must_use]

@@ -12,3 +12,4 @@ pub(crate) mod readiness;
 pub(crate) mod remediate;
 pub(crate) mod reports;
 pub mod rpc;
+mod takeovers;

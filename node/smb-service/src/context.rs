@@ -1,6 +1,7 @@
 //! The `Context`, through which the SMB service uses the rest of the sidecar.
 
 mod rehearsals;
+pub(crate) mod server_addresses;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -23,6 +24,7 @@ use tokio::sync::watch;
 pub use self::rehearsals::ClusterResults;
 use self::rehearsals::Rehearsals;
 pub(crate) use self::rehearsals::{OwnResults, RehearsalRequest, Untried};
+pub use self::server_addresses::ServerAddresses;
 use crate::HELD_MAX;
 use crate::clusterd_link::Clusterd;
 use crate::history::History;
@@ -63,6 +65,8 @@ pub struct Context {
     /// Passes jobs and results between the task that rehearses takeovers and the `smbd` processes that run
     /// the jobs.
     pub rehearsals: Arc<Rehearsals>,
+    /// The public addresses, and the addresses that the clients use.
+    pub server_addresses: Arc<ServerAddresses>,
     /// Counts the opens that are not protected.
     pub degraded: Arc<Degraded>,
     /// Counts the processes that the self-fence timer has killed while the service lease was still valid.
@@ -114,6 +118,7 @@ impl Context {
             survey: Arc::default(),
             checks: Arc::default(),
             rehearsals: Arc::default(),
+            server_addresses: Arc::default(),
             timer_kills: Arc::default(),
             waits: support::metrics::latencies(),
             requests: Pending::default(),

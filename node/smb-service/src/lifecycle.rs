@@ -5,4 +5,5 @@ pub(crate) mod drain;
 pub(crate) mod incarnation;
 pub(crate) mod moves;
 pub(crate) mod registrar;
+pub(crate) mod server_addresses;
 pub(crate) mod storage;

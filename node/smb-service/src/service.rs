@@ -28,14 +28,14 @@ use tracing::{error, info, warn};
 
 use crate::checks::{probes, rehearsal, startup};
 use crate::config::SambaConfig;
-pub use crate::context::{ClusterResults, Context};
+pub use crate::context::{ClusterResults, Context, ServerAddresses};
 use crate::installation::{SmbServiceError, SmbdSetup};
 use crate::key_filter::KeyFilter;
 use crate::lifecycle::drain::Drainer;
 use crate::lifecycle::incarnation::Incarnation;
 use crate::lifecycle::moves::{self, Mover};
 use crate::lifecycle::registrar::Registrar;
-use crate::lifecycle::{departed_addresses, storage};
+use crate::lifecycle::{departed_addresses, server_addresses, storage};
 use crate::opens::orphans::databases::with_databases;
 use crate::opens::tree_connects::Journal;
 use crate::process::connection::{ConnectionError, Hello, SmbdConnection};
@@ -224,6 +224,7 @@ impl SmbService {
         tasks::spawn_lasting("storage-hooks", storage::run(registrar(), stop.clone()));
         tasks::spawn_until(stop, "storage-in-page", storage::show_in_page(registrar()));
         tasks::spawn_until(stop, "departed-addresses", departed_addresses::run(registrar()));
+        tasks::spawn_until(stop, "server-addresses", server_addresses::run(registrar()));
         tasks::spawn_until(stop, "watch-smb-conf", Arc::clone(&smbd.shares).watch());
         tasks::spawn_lasting("watch-mounts", Arc::clone(&self.registrar.mounts).follow(stop.clone()));
         let waiting = context.clone().report_waiting_clients();
@@ -278,6 +279,15 @@ impl SmbService {
     pub fn clients_of(&self, share: &ShareName) -> BTreeSet<u32> {
         let running = self.registrar.running();
         running.map(|running| running.gate.tree_connects().processes_in(share)).unwrap_or_default()
+    }
+
+    /// See `NodeReport.clients_at_fixed_addresses`.
+    pub fn clients_at_fixed_addresses(&self) -> Vec<u64> {
+        let Some(running) = self.registrar.running() else { return Vec::new() };
+        let processes = running.context.server_addresses.processes_at_fixed_addresses();
+        let index = running.opens.index();
+        let opens = processes.into_iter().filter_map(|process| index.first_of_process(process));
+        opens.map(|open| statedb::fnv_1a(&open.description.client_guid.0)).collect()
     }
 
     /// How many opens [`Self::non_durable_opens`] has found a few seconds ago.

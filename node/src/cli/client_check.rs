@@ -10,7 +10,7 @@ use anyhow::Context;
 use proto::pb::ops::v1::{HandlesRequest, Survival};
 use serde::Serialize;
 use statedb::{Open, OpenState};
-use verdict::check_scripts::{KINDS, PREFIX, is_optional, parts};
+use verdict::check_scripts::{KINDS, PREFIX, is_optional, is_unlinked, parts};
 
 use super::connect::Connection;
 use super::handles::why_lost;
@@ -21,12 +21,6 @@ const RECLAIMED: &str = "reclaimed";
 /// Whether a path belongs to a script. Its table accounts for what a drill does to such a file.
 pub(super) fn owns(path: &str) -> bool {
     parts(path).is_some()
-}
-
-/// Linux renames a file that is unlinked while it is open, and then asks for it by its old name.
-fn is_unlinked(open: &Open) -> bool {
-    parts(&open.description.path).is_some_and(|(_, kind)| kind == KINDS[5])
-        && !open.description.deletes_its_file()
 }
 
 /// The durable opens of the scripts, each with its prediction.

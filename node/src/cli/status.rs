@@ -276,13 +276,24 @@ fn headline(status: &StatusResponse) -> String {
     )
 }
 
+/// Says how the last drill or failover went. A success is not mentioned once a later one has lost handles.
+fn last_failover(status: &StatusResponse) -> Option<String> {
+    let worked_at = status.nodes.iter().filter_map(|node| node.took_over_unix_ms).max();
+    let lost_at = status.nodes.iter().filter_map(|node| node.lost_handles_unix_ms).max();
+    let time = super::output::rfc3339(worked_at.max(lost_at)?)?;
+    let date = &time[..10];
+    Some(match lost_at >= worked_at {
+        true => {
+            format!("\nThe last drill or failover, on {date}, has lost handles: see `holdfast failovers`.\n")
+        }
+        false => format!("\nThe last drill or failover without a loss was on {date}.\n"),
+    })
+}
+
 fn status_text(status: &StatusResponse, is_verbose: bool) -> String {
     let mut text = format!("{}\n{}", headline(status), nodes_table(status));
     text.extend(is_verbose.then(|| obligations_table(status)));
-    let last = status.nodes.iter().filter_map(took_over).max();
-    text.extend(
-        last.map(|time| format!("\nThe last drill or failover without a loss was on {}.\n", &time[..10])),
-    );
+    text.extend(last_failover(status));
     let members: Vec<_> = status
         .nodes
         .iter()

@@ -664,6 +664,27 @@ fn shares_of(state: &State, owner: Owner, group: &AddressGroup) -> usize {
     state.shares().filter(|(share, serving)| is_served(share, *serving)).count()
 }
 
+/// The public address of `share` and its holder, if the share has to be left to that node. That is the case
+/// with separate servers, unless clients already keep the share, or the others of its group, on `here`.
+#[must_use]
+pub fn holder_elsewhere(
+    state: &State,
+    configured: &[PublicAddressConfig],
+    here: Owner,
+    share: &ShareName,
+) -> Option<(IpAddr, Owner)> {
+    if configured.is_empty() || !are_separate(state) || state.serving_node(share) == Some(here) {
+        return None;
+    }
+    let group = config::groups(configured).into_iter().find(|group| group.has_share(share))?;
+    let held = Vec::from_iter(group.addresses.iter().filter_map(|it| Some((*it, owner_of(state, it)?))));
+    let &(address, holder) = held.first().filter(|_| held.iter().all(|(_, it)| it.node != here.node))?;
+    let could_serve =
+        state.is_up(holder) && !state.is_drained(holder.node) && state.has_current_copy(holder.node, share);
+    let is_group_here = || shares_of(state, here, &group) > 0 && shares_of(state, holder, &group) == 0;
+    (could_serve && !is_group_here()).then_some((address, holder))
+}
+
 /// Returns how long the incarnation `own` must wait before it acquires a free address of `group`. Returns
 /// `None` if `own` is not eligible for the group's addresses. `is_first` is true if no address of the group
 /// has had an owner since this sidecar started.
@@ -671,16 +692,19 @@ fn taken_after(state: &State, group: &AddressGroup, own: Owner, is_first: bool) 
     let before = takers(state, group).iter().position(|taker| *taker == own)?;
     let is_left_to = |node| node != own.node && !state.is_drained(node);
     let left_to_preferred = match group.preferred_node {
-        Some(node) if is_first && is_left_to(node) => LEFT_TO_PREFERRED_FOR,
+        Some(node) if is_first && is_left_to(node) && shares_of(state, own, group) == 0 => {
+            LEFT_TO_PREFERRED_FOR
+        }
         _ => Duration::ZERO,
     };
     Some(left_to_preferred + NEXT_TAKES_AFTER * u32::try_from(before).ok()?)
 }
 
-/// Returns the nodes that may acquire a free address of `group`, best first. The group's preferred node comes
-/// first. The others are ranked by how many of the group's shares they serve (most first), and then by how
-/// many addresses they hold (fewest first). If any eligible node already holds an address of the group, only
-/// such nodes are returned, so that the group stays together.
+/// Returns the nodes that may acquire a free address of `group`, best first. Nodes that serve shares of the
+/// group come first, because any other would refuse their clients. Next comes the preferred node. Ties go to
+/// the node with the most of these shares, and then to the one with the fewest addresses. If any eligible
+/// node already holds an address of the group, only such nodes are returned, so that the group stays
+/// together.
 fn takers(state: &State, group: &AddressGroup) -> Vec<Owner> {
     let mut takers = candidates(state);
     let owners: BTreeSet<_> = group.addresses.iter().filter_map(|address| owner_of(state, address)).collect();
@@ -690,7 +714,8 @@ fn takers(state: &State, group: &AddressGroup) -> Vec<Owner> {
     takers.sort_by_cached_key(|taker| {
         let addresses = state.public_addresses().filter(|(_, owner)| owner == taker).count();
         let is_preferred = group.preferred_node == Some(taker.node);
-        (Reverse((is_preferred, shares_of(state, *taker, group))), addresses, taker.node)
+        let shares = shares_of(state, *taker, group);
+        (Reverse((shares > 0, is_preferred, shares)), addresses, taker.node)
     });
     takers
 }

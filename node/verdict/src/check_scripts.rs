@@ -1,5 +1,7 @@
 //! The files of the scripts in `deploy/clients`. A script keeps each in `holdfast-check-NUMBER/KIND/`.
 
+use statedb::Open;
+
 /// The start of the name of a script's directory.
 pub const PREFIX: &str = "holdfast-check-";
 
@@ -20,4 +22,12 @@ pub fn is_optional(kind: &str) -> bool {
 pub fn parts(path: &str) -> Option<(&str, &str)> {
     let mut parts = path.split(['/', '\\']).skip_while(|part| !part.starts_with(PREFIX));
     Some((parts.next()?.strip_prefix(PREFIX)?, parts.next().unwrap_or_default()))
+}
+
+/// Linux renames a file that is unlinked while it is open, and then asks for it by its old name. Such an open
+/// waits until it expires.
+#[must_use]
+pub fn is_unlinked(open: &Open) -> bool {
+    parts(&open.description.path).is_some_and(|(_, kind)| kind == KINDS[5])
+        && !open.description.deletes_its_file()
 }

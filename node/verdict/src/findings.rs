@@ -121,6 +121,7 @@ pub(crate) fn shown(
         let text = format!("clients cannot connect to {free}: no node has taken this public address");
         shown.push(Topic::Addresses.finding(text));
     }
+    shown.extend(crate::addresses::findings(evidence));
     if condition == Condition::NoSpare {
         shown.extend(without_spare(&evidence.nodes));
         shown.extend(rows.iter().filter(|row| row.site != Site::MAIN).map(|Row { share, site, .. }| {

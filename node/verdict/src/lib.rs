@@ -8,6 +8,7 @@
 //! | `table` | Which obligations does each node have in each share, and which of them are proved? |
 //! | `shares` | What follows from the table for one share? |
 //! | [`prediction`] | Would one open come back? |
+//! | `addresses` | What follows from clients that do not use a public address? |
 //! | [`preference`] | Which nodes should get a public address before this one? |
 //! | [`drain`] | Would a node's clients be worse off elsewhere? |
 //! | [`check_scripts`] | Which files belong to a client's check of a failover? |
@@ -20,6 +21,7 @@
 
 #![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
 
+mod addresses;
 pub mod check_scripts;
 mod copies;
 mod draft;
@@ -173,6 +175,7 @@ impl Verdict {
         let mut decisive = Vec::from_iter(answers.iter().filter(|answer| !answer.is_exception));
         let has_exceptions = decisive.len() < answers.len()
             || all_findings.iter().any(|found| Topic::Handle.is_of(found))
+            || evidence.opens_at_fixed_addresses() > 0
             || evidence.nodes.iter().any(|node| cluster.is_in_service(node) && is_refuted(node));
         if decisive.is_empty() {
             decisive.extend(&answers);

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use proto::pb::ops::v1::{NodeReport, Survival};
-use statedb::{Arbiter, CloseReason, CopiedOpens, Open, OplockState, Timestamp};
+use statedb::{Arbiter, CloseReason, CopiedOpens, NodeId, Open, OplockState, Timestamp};
 
 /// How long the other nodes may take to rehearse the first handle of a share. Without this delay, each short
 /// open in a share that was idle would make the share unverified.
@@ -21,13 +21,16 @@ pub struct Servers {
     closes_locked_opens: bool,
     /// The opens whose rehearsal fails even on their own node.
     refused: BTreeSet<u64>,
+    /// See `NodeReport.clients_at_fixed_addresses`.
+    at_fixed_addresses: BTreeSet<(NodeId, u64)>,
 }
 
 impl Servers {
     /// Combines the reports. An open may go to any node, so a rule counts if one version of Samba has it.
-    pub fn of<'a>(reports: impl IntoIterator<Item = &'a NodeReport>) -> Self {
+    pub fn of<'a>(reports: impl IntoIterator<Item = (NodeId, &'a NodeReport)>) -> Self {
         let mut servers = Self::default();
-        for report in reports {
+        for (node, report) in reports {
+            servers.at_fixed_addresses.extend(report.clients_at_fixed_addresses.iter().map(|it| (node, *it)));
             servers.needs_sole_open |= report.needs_sole_open;
             servers.closes_locked_opens |= report.closes_locked_opens;
             servers.refused.extend(report.own_handles.iter().filter(|(_, works)| !**works).map(|(id, _)| id));
@@ -38,6 +41,12 @@ impl Servers {
     /// Predicts the fate of `open`. `has_other_open` says whether its file has another replicated open.
     pub fn predict(&self, open: &Open, has_other_open: impl FnOnce() -> bool) -> Survival {
         let description = &open.description;
+        if !self.at_fixed_addresses.is_empty()
+            && let Some(owner) = open.connected_through()
+            && self.at_fixed_addresses.contains(&(owner.node, statedb::fnv_1a(&description.client_guid.0)))
+        {
+            return Survival::FixedAddress;
+        }
         if description.is_only_listed() {
             return Survival::Survives;
         }
@@ -76,7 +85,7 @@ pub fn is_lost_in_drain(survival: Survival) -> Option<bool> {
     match survival {
         // A drain syncs the files.
         Survival::Survives | Survival::Dirty => None,
-        Survival::NoHandleCaching | Survival::Locked => Some(true),
+        Survival::NoHandleCaching | Survival::Locked | Survival::FixedAddress => Some(true),
         _ => Some(false),
     }
 }
@@ -85,6 +94,8 @@ pub fn is_lost_in_drain(survival: Survival) -> Option<bool> {
 #[derive(Clone, Debug, Default)]
 pub struct Census {
     pub(crate) shares: BTreeMap<String, ShareCensus>,
+    /// For each node, the opens whose prediction is `FixedAddress`.
+    pub(crate) at_fixed_addresses: BTreeMap<u64, u64>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -102,17 +113,22 @@ impl Census {
     /// Counts `opens` at the cluster time `now`. The call blocks for about a microsecond per open.
     pub fn of(opens: &CopiedOpens, now: Timestamp, servers: &Servers) -> Self {
         let mut shares = HashMap::<_, ShareCensus>::new();
+        let mut at_fixed_addresses = BTreeMap::new();
         for (open, survival) in servers.predict_all(opens) {
             let share = shares.entry(&open.description.share).or_default();
             share.opens += 1;
             share.surviving += u64::from(survival == Survival::Survives);
             let Some(holder) = open.connected_through().map(|owner| owner.node.0) else { continue };
             share.holders.insert(holder);
+            if survival == Survival::FixedAddress {
+                *at_fixed_addresses.entry(holder).or_default() += 1;
+            }
             if !open.description.image.is_empty() && now.since(open.opened_at).0 >= REHEARSED_WITHIN_MS {
                 share.to_rehearse.insert(holder);
             }
         }
-        Self { shares: shares.into_iter().map(|(name, share)| (name.to_string(), share)).collect() }
+        let shares = shares.into_iter().map(|(name, share)| (name.to_string(), share)).collect();
+        Self { shares, at_fixed_addresses }
     }
 }
 
@@ -160,7 +176,17 @@ mod tests {
                 "{open:?}"
             );
         }
-        let refusing = Servers::of([&NodeReport { own_handles: [(7, false)].into(), ..<_>::default() }]);
-        assert_eq!(refusing.predict(&with(&|_| {}), || false), Refused);
+        let refusing = NodeReport { own_handles: [(7, false)].into(), ..<_>::default() };
+        assert_eq!(Servers::of([(OWNER.node, &refusing)]).predict(&with(&|_| {}), || false), Refused);
+
+        // A drain would sync this open, but its client would not follow.
+        let dirty = with(&|open| open.file_state = file(true, false));
+        let client = statedb::fnv_1a(&dirty.description.client_guid.0);
+        for (node, client, expected) in
+            [(OWNER.node, client, FixedAddress), (NodeId(99), client, Dirty), (OWNER.node, !client, Dirty)]
+        {
+            let report = NodeReport { clients_at_fixed_addresses: vec![client], ..<_>::default() };
+            assert_eq!(Servers::of([(node, &report)]).predict(&dirty, || false), expected);
+        }
     }
 }

@@ -7,9 +7,7 @@ use proto::pb::ops::v1::{Awaited, NodeStatus, Obligation, Outlook, Service, Shar
 use statedb::Site;
 
 use crate::table::{ALL, Cells, OF_ANY_NODE, OF_SOURCE, Row, TO_SERVE};
-use crate::{
-    Address, Evidence, has_reported, has_samba, is_file_server, is_out_of_service, majority, site_of,
-};
+use crate::{Evidence, has_reported, has_samba, is_file_server, is_out_of_service, majority, site_of};
 
 /// The verdict on one share.
 pub(crate) struct Answer {
@@ -51,7 +49,8 @@ impl<'a> Cluster<'a> {
             self.evidence.nodes.iter().zip(&row.cells).partition(|(node, _)| site_of(node) == row.site);
         let placement = self.evidence.placements.get(&row.share);
         let owner = self.evidence.serving.get(&row.share).copied();
-        let addresses = if row.site == Site::MAIN { self.addresses_of(&row.share) } else { Vec::new() };
+        let addresses =
+            if row.site == Site::MAIN { self.evidence.addresses_of(&row.share) } else { Vec::new() };
         // The census may be some seconds old.
         let has_opens = |node: &NodeStatus| {
             node.opens > 0 && row.census.is_some_and(|census| census.holders.contains(&node.node_id))
@@ -75,6 +74,9 @@ impl<'a> Cluster<'a> {
             () if waits.iter().any(|wait| wait.awaited() != Awaited::Drain) => Service::FailingOver,
             () if row.is_broken => Service::Broken,
             () if !waits.is_empty() => Service::FailingOver,
+            () if self.evidence.refusing_address(&row.share).is_some() => {
+                self.service(&entries, &fronts, has_free_address).max(Service::Partly)
+            }
             () => self.service(&entries, &fronts, has_free_address),
         };
         let (outlook, tolerance) =
@@ -103,17 +105,6 @@ impl<'a> Cluster<'a> {
     /// Whether a node is a file server to which clients may go.
     pub(crate) fn is_in_service(&self, node: &NodeStatus) -> bool {
         has_reported(node) && (node.up || has_samba(node)) && !is_out_of_service(node, self.steers_clients)
-    }
-
-    /// The public addresses through which clients reach a share.
-    fn addresses_of(&self, share: &String) -> Vec<&'a Address> {
-        let all = &self.evidence.addresses;
-        let is_listed = all.iter().any(|address| address.shares.contains(share));
-        let leads_there = |address: &&Address| match is_listed {
-            true => address.shares.contains(share),
-            false => address.shares.is_empty() || share.is_empty(),
-        };
-        all.iter().filter(leads_there).collect()
     }
 
     /// Whether the share is served, while no failover is in progress. `fronts` are the nodes to which its

@@ -72,7 +72,9 @@ fn a_handle_that_no_node_could_give_back_is_a_warning_and_prevents_no_handover()
     in_network(async {
         let mut site = Site::start(separate()).await;
         let mut client = site.client().await;
-        let (_other, _session, share) = new_client(&site.cluster.0, 0).await;
+        let other = Client::new(site.cluster.0.credentials());
+        let (_session, share) =
+            crate::moved_addresses::connect(&other, site.addresses[0], SHARE).await.unwrap();
         let _open = open_durable(&share, "read-only").await;
         site.sh(0, "chmod 444 $SHARE/read-only");
 

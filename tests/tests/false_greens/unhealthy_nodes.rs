@@ -87,7 +87,10 @@ fn an_unknown_file_system_below_the_root_of_one_user_is_reported_as_unfenced() {
 
         let cluster = &mut site.cluster.0;
         let client = Client::new(cluster.credentials());
-        let share = wait::until!(connect_to_share(cluster, &client, 0, "user").await.ok(), "the new share");
+        let (_session, share) = wait::until!(
+            crate::moved_addresses::connect(&client, site.addresses[0], "user").await.ok(),
+            "the new share"
+        );
         let open = open_durable(&share, "file").await;
         cluster.wait_for_log(1, "(fuse.other), because it does not know").await.unwrap();
         assert!(!cluster.status(1).await.unwrap().is_protected);

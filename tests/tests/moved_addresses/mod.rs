@@ -2,6 +2,7 @@
 
 mod address_list;
 pub(crate) mod domain_members;
+mod fixed_addresses;
 mod idle_clients;
 pub(crate) mod public_addresses;
 mod stranded_clients;

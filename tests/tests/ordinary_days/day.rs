@@ -339,6 +339,8 @@ impl Day {
         for asked in (0..ROLES.len()).filter(|_| self.cluster().has_holdfast()) {
             let mut status = self.cluster().status(asked).await.map_err(|error| format!("{error:#}"))?;
             status.warnings.retain(|text| !text.contains("give Samba a mount of its own"));
+            // If all nodes are active, some clients begin at a fixed address, so that each node has clients.
+            status.warnings.retain(|text| !text.contains("whose fixed address does not move"));
             let servers = &status.nodes[self.cluster().file_servers()];
             let out = servers.iter().filter(|node| node.drain.is_some() || !node.can_take_over);
             let out = Vec::from_iter(out.map(|node| node.node_id));

@@ -6,7 +6,7 @@ use harness::machines::Machine;
 
 use super::browser::Browser;
 use crate::command_line::Page;
-use crate::moved_addresses::at_all_addresses;
+use crate::moved_addresses::{at_all_addresses, connect};
 use crate::prelude::*;
 
 /// A file name that the page must escape. SMB forbids `<` in names, so the name contains HTML entities
@@ -33,18 +33,26 @@ fn the_page_is_green_after_a_failover_that_went_well() {
     on_machines(3, take_picture);
 }
 
+/// Connects to the public address, once it is on this machine.
+async fn connect_at(machines: &[Arc<Machine>], node: usize, client: &Client) -> Tree {
+    let address = Machine::free_address();
+    wait::until!(machines[node].has_address(address), "the address on node {node}");
+    wait::until!(connect(client, address, SHARE).await, "the share").1
+}
+
 async fn take_picture(machines: &[Arc<Machine>]) {
     let public_addresses =
         format!("{{ address = \"{}\", preferred_node = {} }}", Machine::free_address(), node_id(0));
-    let options = ClusterOptions { public_addresses, smbd: at_all_addresses(), ..separate().on(machines) };
+    let options = ClusterOptions { public_addresses, smbd: at_all_addresses(), ..pair().on(machines) };
     let mut cluster = Cluster::start(options).await.unwrap();
-    let (client, _session, share) = new_client(&cluster, 0).await;
+    let client = Client::new(cluster.credentials());
+    let share = connect_at(machines, 0, &client).await;
     let mut opens = Vec::new();
     for name in ["annual budget.xlsx", "minutes.docx", "floor plan.dwg"] {
         opens.push(share.create(CreateRequest::durable_v2_with_lease(name)).await.unwrap());
     }
     cluster.kill(0).unwrap();
-    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    let share = connect_at(machines, 1, &client).await;
     for open in &opens {
         reclaim(&share, open).await.unwrap();
     }
@@ -67,16 +75,16 @@ async fn follow(machines: &[Arc<Machine>]) {
     let mut browser = Browser::start().await;
     let address = Machine::free_address().to_string();
     let public_addresses = format!("{{ address = \"{address}\", preferred_node = {} }}", node_id(0));
-    let options = separate().on(machines);
+    let options = pair().on(machines);
     let mut cluster =
         Cluster::start(ClusterOptions { public_addresses, users: 2, smbd: at_all_addresses(), ..options })
             .await
             .unwrap();
     let users: Vec<_> = cluster.site().users().collect();
     let (client, other) = (Client::new(users[0].clone()), Client::new(users[1].clone()));
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let share = connect_at(machines, 0, &client).await;
     let kept = share.create(CreateRequest::durable_v2_with_lease("annual budget.ods")).await.unwrap();
-    let (_session, share) = cluster.connect(&other, 0).await.unwrap();
+    let share = connect_at(machines, 0, &other).await;
     let lost = share.create(CreateRequest::durable_v2_with_lease(HOSTILE)).await.unwrap();
 
     // The control: a healthy cluster.

@@ -70,7 +70,8 @@ fn a_share_moves_to_the_remote_node_and_back_and_survives_the_loss_of_the_main_s
         // Clients can change a file without changing its size or its write time.
         sites.machines[0]
             .sh(&format!("cd {main:?}; touch -r plan ../time; echo new >plan; touch -r ../time plan; mv this last; mv next this"));
-        let (_, _session, other) = new_client(&sites.cluster.0, 0).await;
+        let other =
+            connect(&Client::new(sites.cluster.0.credentials()), sites.hosts()[0], SHARE).await.unwrap();
         let bystander = other.create(CreateRequest::new("not durable")).await.unwrap();
 
         // An open file is listed, and holds the move up.

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cluster::history::{ReplicatedHistory, opens_of};
 use cluster::liveness::PeerStatus;
 use cluster::members::Member;
 use proto::pb::ops::v1::{self as pb, Awaited};
@@ -15,10 +14,11 @@ use steering::public_addresses::{PublicAddressConfig, are_all_active, has_ctdbd}
 use support::os;
 use verdict::facts::Difference;
 use verdict::prediction::{Census, Servers};
-use verdict::{Address, Evidence, Verdict, check_scripts};
+use verdict::{Address, Evidence, Verdict};
 
 use super::parts::Parts;
 use super::reports::{Counted, Current, Received};
+use super::takeovers;
 
 /// For each open, how long a count of the opens stays in use. Counting takes about a microsecond per open.
 const COUNT_AGE_PER_OPEN: Duration = Duration::from_micros(400);
@@ -53,7 +53,10 @@ impl Parts {
     /// What a prediction needs to know of the file servers.
     pub(super) fn servers(&self) -> Servers {
         let own = self.report(None);
-        Servers::of(self.reports.current().of_nodes.values().map(|received| &received.report).chain([&own]))
+        let mut of_nodes = self.reports.current().of_nodes;
+        of_nodes.remove(&self.raft.id());
+        let others = of_nodes.iter().map(|(node, received)| (*node, &received.report));
+        Servers::of(others.chain([(self.raft.id(), &own)]))
     }
 
     /// Counts the opens again, unless that was done recently in proportion to their number.
@@ -143,7 +146,9 @@ impl Parts {
         if let Some(own) = evidence.nodes.iter_mut().find(|node| node.node_id == self.config.node.id) {
             own.report = Some(self.report(None));
         }
-        fill_in_takeovers(&mut evidence.nodes, &failovers, &self.raft.applied.history());
+        let waiting = takeovers::waiting_beside_scripts(&self.raft.applied.history());
+        let in_vain = self.raft.read(|state| takeovers::in_vain(&waiting, state));
+        takeovers::fill_in(&mut evidence.nodes, &failovers, &self.raft.applied.history(), &in_vain);
         Verdict::of(Evidence {
             has_quorum: liveness.has_quorum(),
             disk_sync_max: self.raft.timeouts().now().disk_sync_max(),
@@ -282,53 +287,4 @@ fn waits_for_moves(state: &State, moves: &[pb::Failover], unix_ms: u64) -> Vec<p
 /// When the clients of a failover lost their service, in ms since 1970.
 fn outage_began(failover: &pb::Failover) -> u64 {
     failover.steps.first().map_or(u64::MAX, |step| step.unix_ms)
-}
-
-/// Whether a failover has lost no handle, apart from those that a check script may lose anywhere. `opens` are
-/// those that the history lists for it.
-fn has_worked(failover: &pb::Failover, opens: &[pb::FailoverOpen]) -> bool {
-    let (mut scripts, mut excused) = (0, 0);
-    for open in opens {
-        let Some((_, kind)) = open.subject.as_ref().and_then(|it| check_scripts::parts(&it.path)) else {
-            continue;
-        };
-        if open.margin_ms.is_some() {
-            scripts += u64::from(kind == check_scripts::KINDS[0]);
-        } else {
-            // A client does not ask for a handle that it was just opening or closing.
-            let is_abandoned = kind == check_scripts::COPIES && !open.is_lost;
-            excused += u64::from(is_abandoned || check_scripts::is_optional(kind));
-        }
-    }
-    // On Linux, one file of each script waits until it expires.
-    [failover.waiting, failover.lost, failover.refused, failover.not_durable] == [0; 4]
-        || (failover.waiting <= scripts
-            && failover.reclaimed + failover.waiting + excused == opens_of(failover))
-}
-
-/// Sets `took_over_unix_ms` for each of `nodes`. This is the last time at which the node took over another
-/// node's clients in a failover that [has worked](has_worked).
-fn fill_in_takeovers(nodes: &mut [pb::NodeStatus], failovers: &[pb::Failover], history: &ReplicatedHistory) {
-    for failover in failovers.iter().filter(|it| has_worked(it, history.opens_in(it.id))) {
-        let from = failover.died.unwrap_or_default().node_id;
-        for step in failover.steps.iter().filter(|step| step.kind() == pb::FailoverStepKind::LastReclaimed) {
-            let to =
-                nodes.iter_mut().filter(|node| Some(node.node_id) == step.node_id && node.node_id != from);
-            to.for_each(|to| to.took_over_unix_ms = to.took_over_unix_ms.max(Some(step.unix_ms)));
-        }
-    }
-}
-
-#[test]
-fn a_drill_counts_although_the_script_has_abandoned_a_copy() {
-    let open = |kind: &str, margin_ms| {
-        let path = format!("{}7/{kind}/file", check_scripts::PREFIX);
-        let subject = proto::pb::events::v1::Subject { path, ..<_>::default() };
-        pb::FailoverOpen { subject: Some(subject), margin_ms, ..<_>::default() }
-    };
-    let failover = pb::Failover { reclaimed: 1, refused: 1, lost: 1, expired: 1, ..<_>::default() };
-    let with_closed = |closed| has_worked(&failover, &[open("twice", None), closed, open("idle", Some(1))]);
-    assert!(with_closed(open("copies", None)));
-    assert!(!with_closed(pb::FailoverOpen { is_lost: true, ..open("copies", None) }));
-    assert!(!with_closed(open("locked", None)));
 }

@@ -194,6 +194,13 @@ impl TreeConnects {
         self.shares.range(first..=last)
     }
 
+    /// The ids of the tree connects of each process.
+    pub(crate) fn ids(&self) -> BTreeMap<u32, Vec<u32>> {
+        let mut ids = BTreeMap::<_, Vec<_>>::new();
+        self.shares.keys().for_each(|connect| ids.entry(connect.process).or_default().push(connect.tree_id));
+        ids
+    }
+
     /// The processes that have tree connects to a share.
     pub(crate) fn processes_in(&self, share: &ShareName) -> BTreeSet<u32> {
         self.shares.iter().filter(|(_, it)| *it == share).map(|(connect, _)| connect.process).collect()

@@ -112,6 +112,14 @@ impl ClusterAddresses {
         }
     }
 
+    /// Like [`Self::at_this_site`], but empty if CTDB moves the addresses of this node.
+    pub fn moved_here(&self) -> Arc<[PublicAddressConfig]> {
+        match self.replica.read(|state| has_ctdbd(state, self.replica.id())) {
+            true => Arc::default(),
+            false => self.at_this_site(),
+        }
+    }
+
     /// Subscribes to changes of the list.
     pub fn subscribe(&self) -> watch::Receiver<KnownAddresses> {
         self.known.subscribe()

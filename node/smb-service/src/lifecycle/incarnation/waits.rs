@@ -75,6 +75,9 @@ impl Incarnation {
         if self.gate.keeps_clients_out() {
             return Ok(GateDecision::Drained);
         }
+        if let Some(refusal) = self.gate.leave_to_address_holder(share).await {
+            return Ok(refusal);
+        }
         let waiting = self.context.waiting_clients.begin();
         self.coordination.wait_for_declaration().await;
         if timeout(self.context.held_max(), self.gate.until_storage_is_ready(client)).await.is_err() {
@@ -111,6 +114,7 @@ impl Incarnation {
             return Ok(reply_to(&GateDecision::Undecided));
         }
         self.context.problems.note_entry(&share);
+        self.context.server_addresses.entries.notify_one();
         super::creates::show_new_names(&self.opens);
         // Retry the share's pending file deletions, but only if the record layout of this Samba version is
         // known. Otherwise the deletions cannot be completed here. They then stay pending until a node with a

@@ -103,6 +103,11 @@ impl OpenIndex {
         self.by_process.get(&process).into_iter().flatten().copied().collect()
     }
 
+    /// Returns one of the opens that a process serves.
+    pub(crate) fn first_of_process(&self, process: u32) -> Option<&LocalOpen> {
+        self.get(*self.by_process.get(&process)?.first()?)
+    }
+
     /// Whether a process serves opens of a share.
     pub(crate) fn serves(&self, process: u32, share: &ShareName) -> bool {
         self.served.contains_key(&(process, share.clone()))

@@ -3,6 +3,7 @@
 //! In every topology, the gate records the tree connects, waits for the storage, and keeps clients out of a
 //! drained node. The [`GatePolicy`] of the topology does the rest.
 
+mod address_holder;
 pub(crate) mod any_node;
 pub(crate) mod serving_node;
 

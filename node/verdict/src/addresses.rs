@@ -1,0 +1,59 @@
+//! What follows from clients that do not use the public address of their share.
+
+use proto::pb::ops::v1::{Finding, NodeStatus};
+use statedb::Site;
+use support::health_warning::Topic;
+
+use crate::{Address, Evidence};
+
+impl Evidence<'_> {
+    /// The public addresses through which clients reach a share.
+    pub(crate) fn addresses_of(&self, share: &str) -> Vec<&Address> {
+        let lists = |address: &Address| address.shares.iter().any(|it| it == share);
+        let is_listed = self.addresses.iter().any(lists);
+        let leads_there = |address: &&Address| match is_listed {
+            true => lists(address),
+            false => address.shares.is_empty() || share.is_empty(),
+        };
+        self.addresses.iter().filter(leads_there).collect()
+    }
+
+    /// A public address that refuses the clients of a share, and the other node that serves the share.
+    pub(crate) fn refusing_address(&self, share: &str) -> Option<(&Address, &NodeStatus)> {
+        let owner = self.serving.get(share).filter(|_| self.current_site(share) == Site::MAIN)?;
+        let serving = self.nodes.iter().find(|node| node.node_id == owner.node_id)?;
+        // A move assigns a share to a node before any client uses it there.
+        let is_only_pinned = self.placements.get(share).is_some_and(|it| it.pinned.is_some())
+            && self.census.is_none_or(|census| !census.shares.contains_key(share));
+        if !serving.up || serving.drain.is_some() || is_only_pinned {
+            return None;
+        }
+        let is_elsewhere = |address: &&Address| address.holder.is_some_and(|node| node != owner.node_id);
+        Some((self.addresses_of(share).into_iter().find(is_elsewhere)?, serving))
+    }
+
+    /// The number of opens that are lost with their node, because their clients use its fixed address.
+    pub(crate) fn opens_at_fixed_addresses(&self) -> u64 {
+        self.census.map_or(0, |census| census.at_fixed_addresses.values().sum())
+    }
+}
+
+/// The findings about such clients.
+pub(crate) fn findings(evidence: &Evidence<'_>) -> Vec<Finding> {
+    let refusing = evidence.serving.keys().filter_map(|share| {
+        let (Address { address, .. }, NodeStatus { node_id, .. }) = evidence.refusing_address(share)?;
+        let text = format!(
+            "the public address {address} refuses the clients of share {share}, because node {node_id} serves the share at another address: drain that node, and lead its clients to {address}"
+        );
+        Some(Finding { node_ids: vec![*node_id], ..Topic::Clients.in_shares([share], text) })
+    });
+    let at_fixed_addresses = evidence.census.iter().flat_map(|census| &census.at_fixed_addresses);
+    let stranded = at_fixed_addresses.map(|(node_id, opens)| {
+        let handles = if *opens == 1 { "1 handle".to_owned() } else { format!("{opens} handles") };
+        let text = format!(
+            "{handles} would be lost with node {node_id}, whose fixed address does not move: find the clients with `holdfast handles`, and lead them to a public address"
+        );
+        Finding { node_ids: vec![*node_id], ..Topic::Clients.finding(text) }
+    });
+    refusing.chain(stranded).collect()
+}

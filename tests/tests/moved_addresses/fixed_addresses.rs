@@ -1,0 +1,98 @@
+//! Clients that use a server's fixed address although the site has a public one, as old drive mappings do.
+
+use std::sync::Arc;
+
+use harness::machines::Machine;
+use proto::pb::ops::v1::{Condition, Service, Survival};
+
+use super::public_addresses::node_with_address;
+use super::{FaithfulClient, LOG_CLIENTS, at_all_addresses, connect, until_known};
+use crate::prelude::*;
+
+/// Starts a pair, and returns it with the node that has the public address.
+async fn start(machines: &[Arc<Machine>]) -> (Cluster, usize) {
+    let options = ClusterOptions { log: LOG_CLIENTS.to_owned(), ..pair().on(machines).with_public_address() };
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let holder = node_with_address(&mut cluster, 2, Machine::free_address(), |_| true).await;
+    wait::until!(machines[holder].has_address(Machine::free_address()), "the address on its machine");
+    (cluster, holder)
+}
+
+async fn at_public_address(cluster: &Cluster) -> FaithfulClient {
+    let request = CreateRequest::durable_v2_with_lease("follows");
+    FaithfulClient::new(Client::new(cluster.credentials()), Machine::free_address(), SHARE, request).await
+}
+
+fn counts(status: &StatusResponse) -> (u64, u64) {
+    status.open_files.map_or((0, 0), |files| (files.would_survive, files.total))
+}
+
+#[test(Samba, Networks, Long)]
+fn a_handle_at_a_fixed_address_is_not_counted_as_protected_and_its_loss_is_reported() {
+    on_machines(3, async |machines| {
+        let (mut cluster, holder) = start(machines).await;
+        let mut follower = at_public_address(&cluster).await;
+        cluster.wait_until("the control", 2, |it| it.is_protected && counts(it) == (1, 1)).await.unwrap();
+
+        let (_client, _session, share) = new_client(&cluster, holder).await;
+        let request = CreateRequest::durable_v2_with_lease("stays").durable_v2_for(Duration::from_secs(2));
+        assert!(share.create(request).await.unwrap().is_durable());
+        let is_right = |status: &StatusResponse| {
+            counts(status) == (1, 2) && status.condition() == Condition::Protected && !status.is_protected
+        };
+        let status = cluster.wait_until("one of two", 2, is_right).await.unwrap();
+        assert!(warns_of(&status, "1 handle would be lost with"), "{:?}", status.warnings);
+        for (open, prediction) in cluster.predicted_opens(2).await.unwrap() {
+            let stays = &*open.description.path == "stays";
+            assert_eq!(
+                prediction.survival(),
+                if stays { Survival::FixedAddress } else { Survival::Survives }
+            );
+        }
+        let id = node_id(holder).to_string();
+        let refusal = cluster.run(holder, &["drill", &id]).await.unwrap_err().to_string();
+        assert!(refusal.contains("cannot be drained safely"), "{refusal}");
+
+        until_known(&cluster, &follower.session).await;
+        cluster.drain(holder).await.unwrap();
+        follower.follow(&cluster).await;
+        cluster.wait_for_failover(2, |it| (it.reclaimed, it.expired) == (1, 1)).await.unwrap();
+        let status = cluster.status(2).await.unwrap();
+        assert!(status.nodes.iter().all(|node| node.took_over_unix_ms.is_none()), "{status:?}");
+        let printed = cluster.holdfast(1 - holder, &["status"]).output().unwrap().stdout;
+        let printed = String::from_utf8_lossy(&printed);
+        assert!(printed.contains("has lost handles") && !printed.contains("without a loss"), "{printed}");
+    });
+}
+
+#[test(Samba, Networks, Long)]
+fn a_client_at_the_standby_does_not_take_an_idle_share_from_the_public_address() {
+    on_machines(3, async |machines| {
+        let (mut cluster, holder) = start(machines).await;
+        let stray = Client::new(cluster.credentials());
+        let at_standby = cluster.connect(&stray, 1 - holder).await;
+        let follower = at_public_address(&cluster).await;
+        assert_refused(at_standby, NtStatus::SHARE_UNAVAILABLE);
+        cluster.wait_for_warning(2, "lead all clients of the share to that address").await.unwrap();
+
+        // A client that comes because the holder has died is admitted.
+        cluster.kill(holder).unwrap();
+        reclaim_at(&cluster, &follower.client, 1 - holder, [&follower.open]).await;
+    });
+}
+
+#[test(Samba, Networks, Long)]
+fn a_new_address_goes_to_the_node_whose_clients_have_its_share() {
+    on_machines(3, async |machines| {
+        let options = ClusterOptions { smbd: at_all_addresses(), ..pair().on(machines) };
+        let mut cluster = Cluster::start(options).await.unwrap();
+        let _earlier = new_client(&cluster, 1).await;
+        let (address, preferred) = (Machine::free_address(), node_id(0).to_string());
+        cluster.run(0, &["addresses", "add", &address.to_string(), "--prefer", &preferred]).await.unwrap();
+        assert_eq!(node_with_address(&mut cluster, 2, address, |_| true).await, 1);
+        wait::until!(machines[1].has_address(address), "the address on its machine");
+        connect(&Client::new(cluster.credentials()), address, SHARE).await.unwrap();
+        let is_served = |status: &StatusResponse| status.shares[0].service() == Service::Served;
+        cluster.wait_until("a served share", 2, is_served).await.unwrap();
+    });
+}
