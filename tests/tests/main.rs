@@ -37,6 +37,7 @@ mod moved_addresses;
 mod no_harm;
 mod old_backups;
 mod ordinary_days;
+mod own_devices;
 mod prelude;
 mod production;
 mod quorum;
