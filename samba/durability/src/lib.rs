@@ -23,7 +23,7 @@
 //! - A change is acknowledged only if it is synced, a quorum knows that the file's opens are dirty, or no
 //!   node knows of a durable open in this process and the share is `relaxed`.
 //! - A response gets the error of every sync that overlaps its own.
-//! - After a failed sync the opens of the file stay dirty, in both modes.
+//! - After a failed or impossible sync, the opens of the file stay dirty, in both modes.
 //! - A file is reported as at rest only if it is synced and no change is in flight.
 
 #![forbid(unsafe_code)]

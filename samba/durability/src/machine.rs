@@ -120,7 +120,7 @@ pub struct Machine<R> {
     round: Round,
     responses: VecDeque<Response<R>>,
     cluster: Cluster,
-    /// Whether any sync has failed. The page cache may then differ from the storage for ever.
+    /// Whether any sync has failed or was impossible. The page cache may then differ from the storage for ever.
     has_failed: bool,
     /// The error of a sync that no client has got yet.
     error: Option<Errno>,
@@ -299,11 +299,16 @@ impl<R> Machine<R> {
     /// A sync of the file ends that the machine has not asked for. Only a failure matters.
     pub fn other_sync_ends(&mut self, result: SyncResult) {
         let SyncResult::Failed(error) = result else { return };
-        self.has_failed = true;
         self.error = Some(error);
         if self.round.running > 0 {
             self.round.result = self.round.result.max(Some(result));
         }
+        self.cannot_sync();
+    }
+
+    /// The file has a change that no sync reaches. Its opens stay dirty, but no request fails.
+    pub fn cannot_sync(&mut self) {
+        self.has_failed = true;
         if self.has_opens {
             self.announce(false, true);
         }

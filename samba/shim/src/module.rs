@@ -28,9 +28,11 @@
 //! | `groups` | the user's groups, which are replicated with an open |
 //! | `driver` | feeds the state machine of the crate `durability`, and carries out its actions |
 //! | `pending`, `output` | responses that wait for a sync, and the output that is held behind them |
+//! | `sockets` | the calls with which `smbd` sends its output |
 //! | `closed_files` | the sync of a changed file that is closed |
 //! | `files` | the files that this process has open |
 //! | `sync`, `task` | syncs of files and directories, and the threads that run them |
+//! | `depot` | syncs of the directories of `streams_depot` |
 //! | `unsynced` | which files of this machine have changes that are not synced |
 //! | `stamp` | the state of a file |
 //! | `files_at_rest` | reports of what other programs do to a file with durable opens |
@@ -51,6 +53,7 @@ mod create_file;
 mod dead_mount;
 mod deletion;
 mod demand;
+mod depot;
 mod driver;
 mod evictions;
 mod files;
@@ -73,6 +76,7 @@ mod reclaim;
 mod rehearsal;
 mod replay;
 mod response;
+mod sockets;
 mod stale_leases;
 mod stamp;
 mod sticky_time;
@@ -148,8 +152,12 @@ unsafe extern "C" fn lp_vfs_objects(share: c_int) -> *const *const c_char {
         // SAFETY: the caller's arguments are passed through.
         return unsafe { without_module::vfs_objects(share) };
     }
-    let register =
-        || version::known().zip(table()).is_some_and(|(version, table)| table.register(NAME, version));
+    let register = || {
+        let add = |name, table: Option<Table>| {
+            version::known().zip(table).is_some_and(|(version, table)| table.register(name, version))
+        };
+        add(NAME, table()) && add(depot::NAME, depot::table())
+    };
     if !IS_REGISTERED.get_or_init(register) {
         if self_fence::is_passive() {
             // SAFETY: the caller's arguments are passed through.
@@ -160,7 +168,9 @@ unsafe extern "C" fn lp_vfs_objects(share: c_int) -> *const *const c_char {
     let is_left_out = |name: &CStr| impersonation::is_for_rehearsal() && rehearsal::leaves_out(name);
     // SAFETY: the names stay valid for as long as the result of the real `lp_vfs_objects` would, and Samba
     // does not use them beyond that.
-    let configured = unsafe { smbd::modules_of(share) }.filter(|name| !is_left_out(name)).map(CStr::as_ptr);
+    let configured = unsafe { smbd::modules_of(share) }.filter(|name| !is_left_out(name));
+    let with_follower = |name| [Some(name), (name == depot::STREAMS_DEPOT).then_some(depot::NAME)];
+    let configured = configured.flat_map(with_follower).flatten().map(CStr::as_ptr);
     MODULES.with(|modules| {
         modules.replace([NAME.as_ptr()].into_iter().chain(configured).chain([ptr::null()]).collect());
         modules.borrow().as_ptr()
@@ -180,7 +190,7 @@ fn table() -> Option<Table> {
     table.set("close", &[create_file::close as _])?;
     table.set("durable_reconnect", &[reclaim::durable_reconnect as _])?;
     table.set("fstat", &[response::fstat as _])?;
-    table.set("sendfile", &[output::sendfile as _])?;
+    table.set("sendfile", &[sockets::sendfile as _])?;
     table.set("fget_dos_attributes", &[reclaim::fget_dos_attributes as _])?;
     table.set("chdir", &[dead_mount::chdir as _])?;
     table.set("file_id_create", &[other_mounts::file_id_create as _])?;

@@ -78,6 +78,13 @@ impl Tree {
 }
 
 impl Opened {
+    /// Waits until a file in this directory is made, renamed or deleted (MS-SMB2 2.2.35).
+    pub async fn name_changes(&self) -> Result<(), SmbError> {
+        const FILE_NOTIFY_CHANGE_FILE_NAME: u32 = 0x1;
+        let body = Body::default().u16(32).u16(0).u32(4096).file_id(self.file_id());
+        self.tree.call(Command::ChangeNotify, body.u32(FILE_NOTIFY_CHANGE_FILE_NAME).u32(0)).await.map(drop)
+    }
+
     /// Reads up to `len` bytes (MS-SMB2 2.2.19).
     pub async fn read(&self, offset: u64, len: u32) -> Result<Vec<u8>, SmbError> {
         let body = read(self.file_id(), offset, len);

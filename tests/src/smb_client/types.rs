@@ -56,6 +56,8 @@ pub enum Command {
     Echo = 0x000D,
     /// List a directory.
     QueryDirectory = 0x000E,
+    /// Wait for a change in a directory.
+    ChangeNotify = 0x000F,
     /// Ask for a property of an open file, or of its volume.
     QueryInfo = 0x0010,
     /// Change a property of an open file.

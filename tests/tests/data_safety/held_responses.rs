@@ -11,7 +11,7 @@ use crate::data_safety::scene::{Mode, NEW, OLD, Scene, assert_none, reading};
 use crate::prelude::*;
 
 /// How long a test waits for a response that must not come.
-const SILENCE: Duration = Duration::from_millis(700);
+pub(super) const SILENCE: Duration = Duration::from_millis(700);
 
 /// The duration of a sync on a slow disk.
 pub(crate) const SLOW: Duration = Duration::from_millis(20);
@@ -37,7 +37,7 @@ pub(crate) fn controlled_syncs(delay: Duration) -> Preload {
     Preload::compile(&source.replace("DELAY", &delay.as_micros().to_string())).unwrap()
 }
 
-async fn assert_silent<T>(what: &str, response: impl Future<Output = T>) {
+pub(super) async fn assert_silent<T>(what: &str, response: impl Future<Output = T>) {
     assert!(timeout(SILENCE, response).await.is_err(), "{what} is answered too early");
 }
 

@@ -7,6 +7,7 @@
 mod deferred_opens;
 mod deletions;
 mod devices;
+mod held_by_default;
 pub(crate) mod held_responses;
 mod power_cut;
 mod refused_reclaims;
@@ -14,5 +15,6 @@ mod relaxed;
 pub(crate) mod scene;
 pub(crate) mod slow_changes;
 mod stale_caches;
+mod streams;
 mod syncs;
 mod write_time;

@@ -24,6 +24,7 @@ const HOOKS: [(&CStr, &[&CStr]); 2] = [
             c"dbwrap_record_get_value",
             c"dbwrap_record_store",
             c"dbwrap_record_storev",
+            c"lp__use_sendfile",
             c"lp_durable_handles",
             c"lp_vfs_objects",
             c"messaging_send",

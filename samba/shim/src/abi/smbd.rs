@@ -745,6 +745,7 @@ real! {
     fn writev(descriptor: c_int, parts: *const libc::iovec, count: c_int) -> isize;
     fn smb2_request_set_async_internal(request: Opaque, is_internal: bool) -> ();
     fn lp_vfs_objects(share: c_int) -> *const *const c_char;
+    fn lp__use_sendfile(share: c_int) -> bool;
     fn lp_const_servicename(share: c_int) -> *const c_char;
     fn lp_autoloaded(share: c_int) -> bool;
     fn lp_durable_handles(share: c_int) -> bool;

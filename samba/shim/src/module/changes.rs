@@ -3,7 +3,7 @@
 //! The lower VFS modules may re-enter the top of the stack, for example to store a named stream or the DOS
 //! attributes in an extended attribute. Then one change is counted twice, which is harmless.
 
-use std::ffi::c_int;
+use std::ffi::{CString, c_int};
 use std::rc::Rc;
 
 use durability::{Change, Errno, Wait};
@@ -11,7 +11,7 @@ use shim_protocol::Database;
 
 use super::driver::{self, Changing};
 use super::pending::{Hold, Response};
-use super::{files, lookups, stamp, sticky_time, sync, tree_connect};
+use super::{depot, files, lookups, stamp, sticky_time, sync, tree_connect};
 use crate::abi::smbd::{FileId, FileTimes, Flag, Fsp, Name, TIME_OMITTED};
 use crate::abi::status::Status;
 use crate::abi::tevent::{Events, Request};
@@ -118,6 +118,12 @@ fn change_handle<R>(fsp: Fsp, change: Change, operation: impl FnOnce() -> R) -> 
 fn change_entry(directory: Fsp, name: Name, to: Option<Fsp>, operation: impl FnOnce() -> c_int) -> c_int {
     let conn = directory.conn();
     let stat = name.stat();
+    let base = || {
+        let path = [directory.name().path(), c"/", name.path()].map(|part| part.to_bytes()).concat();
+        sync::id_of(conn, &CString::new(path).ok()?)
+    };
+    let operation =
+        || if name.stream().is_some() { depot::change_names(conn, base, operation) } else { operation() };
     if !tree_connect::serves_files(conn) || self_fence::is_passive() || stat.nlink == 0 {
         return operation();
     }
@@ -204,9 +210,9 @@ unsafe extern "C" fn renameat(
 
 unsafe extern "C" fn rename_stream(handle: Handle, fsp: Fsp, to: Word, replaces: Word) -> c_int {
     // SAFETY: the caller's arguments are passed through.
-    change_handle(fsp, Change::Metadata, || unsafe {
-        smb_vfs_call_rename_stream(handle.next(), fsp, to, replaces)
-    })
+    let rename = || unsafe { smb_vfs_call_rename_stream(handle.next(), fsp, to, replaces) };
+    let base = || fsp.base().map(Fsp::file_id);
+    change_handle(fsp, Change::Metadata, || depot::change_names(fsp.conn(), base, rename))
 }
 
 unsafe extern "C" fn linkat(
@@ -341,6 +347,7 @@ fn flush(request: Request, fsp: Fsp, file: FileId) -> Option<Request> {
         deferred::send_for(&file.key());
     }
     let wait = if is_synced { Wait::Nothing } else { Wait::NewSync };
+    driver::awaits_writes(file);
     driver::feed(file, |machine| machine.responds(Rc::clone(&response), wait, true));
     response.hold(hold);
     Some(request)

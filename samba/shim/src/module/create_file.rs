@@ -19,8 +19,8 @@ use super::own_opens::own_opens;
 use super::unsynced::{self, Part};
 use super::wanted::{OPEN, Wanted};
 use super::{
-    closed_files, deletion, driver, evictions, files, files_at_rest, groups, locks, lookups, reclaim, replay,
-    stale_leases, stamp, sticky_time, sync, tree_connect,
+    closed_files, deletion, depot, driver, evictions, files, files_at_rest, groups, locks, lookups, reclaim,
+    replay, stale_leases, stamp, sticky_time, sync, tree_connect,
 };
 use crate::abi::cookie::DurableFlag;
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Name};
@@ -345,7 +345,11 @@ pub(super) unsafe extern "C" fn openat(
         return -1;
     }
     // SAFETY: the caller's arguments are passed through.
-    let fd = unsafe { vfs::smb_vfs_call_openat(handle.next(), directory, name, fsp, how) };
+    let open = || unsafe { vfs::smb_vfs_call_openat(handle.next(), directory, name, fsp, how) };
+    let fd = match fsp.base() {
+        Some(base) => depot::change_names(fsp.conn(), || Some(base.file_id()), open),
+        None => open(),
+    };
     if let Some(directory) = directory.filter(|_| fd == -1 && errno() == libc::ENOENT) {
         keeping_errno(|| lookups::missed_in(directory));
     }

@@ -47,6 +47,8 @@ pub(super) struct Effects {
     pub(super) changed: Vec<FileId>,
     /// The files whose changes this or any later response could reveal.
     pub(super) revealed: Vec<FileId>,
+    /// The files of asynchronous writes that have ended. These may belong to any request in progress.
+    pub(super) written: Vec<FileId>,
     /// The response, if it already waits for a file.
     pub(super) response: Option<Rc<Response>>,
 }
@@ -60,6 +62,21 @@ thread_local! {
 
 pub(super) fn effects<R>(action: impl FnOnce(&mut Effects) -> R) -> R {
     EFFECTS.with(|effects| action(&mut effects.borrow_mut()))
+}
+
+/// Whether a file has been changed or revealed, and no response has been made to wait for it. This may be
+/// called from any thread, and at any time.
+pub(super) fn has_effects() -> bool {
+    let has_any = |Effects { changed, revealed, written, response }: &Effects| {
+        [changed, revealed, written].iter().any(|files| !files.is_empty())
+            || response.as_ref().is_some_and(Response::waits)
+    };
+    EFFECTS.with(|effects| effects.try_borrow().is_ok_and(|effects| has_any(&effects)))
+}
+
+/// Notes that a response waits for the asynchronous writes of `file` that have ended.
+pub(super) fn awaits_writes(file: FileId) {
+    effects(|effects| effects.written.retain(|written| *written != file));
 }
 
 fn running<R>(action: impl FnOnce(&mut Vec<(FileId, Running)>) -> R) -> R {
@@ -264,11 +281,19 @@ impl Changing {
         if self.change != Change::Incidental {
             acknowledge(self.file);
         }
-        self.end_async();
+        self.finish();
     }
 
-    /// Ends an asynchronous write. Its response waits for the file of its handle anyway.
+    /// Ends an asynchronous write. All output waits for it, unless its own response does.
     pub(super) fn end_async(self) {
+        if is_strict(self.file) {
+            awaits_writes(self.file);
+            effects(|effects| effects.written.push(self.file));
+        }
+        self.finish();
+    }
+
+    fn finish(self) {
         let ended = ManuallyDrop::new(self);
         ended.note_unsynced();
         feed(ended.file, |machine| machine.change_ends(ended.change));

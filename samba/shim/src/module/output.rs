@@ -15,8 +15,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
 
 use crate::abi::tevent::{Events, Watch};
-use crate::abi::vfs::{self, Handle, Word};
-use crate::abi::{errno, set_errno, smbd};
+use crate::abi::{errno, set_errno};
 use crate::connection::client;
 use crate::self_fence;
 
@@ -144,7 +143,7 @@ fn end(socket: c_int) -> bool {
     false
 }
 
-fn is_holding() -> bool {
+pub(super) fn is_holding() -> bool {
     let holds =
         |output: &Output| output.has_failed || !output.barriers.is_empty() || !output.channels.is_empty();
     OUTPUT.with(|output| output.try_borrow().is_ok_and(|output| holds(&output)))
@@ -156,7 +155,7 @@ fn is_holding() -> bool {
 /// # Safety
 ///
 /// `parts` points to `count` readable buffers.
-unsafe fn hold(socket: c_int, parts: *const libc::iovec, count: usize) -> Option<isize> {
+pub(super) unsafe fn hold(socket: c_int, parts: *const libc::iovec, count: usize) -> Option<isize> {
     if !is_holding() || count == 0 || !client::is_channel(socket) {
         return None;
     }
@@ -208,49 +207,4 @@ unsafe fn hold(socket: c_int, parts: *const libc::iovec, count: usize) -> Option
         Some(Ok(len.cast_signed()))
     });
     Some(held?.inspect_err(|error| set_errno(*error)).unwrap_or(-1))
-}
-
-/// Samba sends its SMB2 messages with this function of the C library.
-///
-/// # Safety
-///
-/// The caller must meet the requirements of the function of the same name.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn sendmsg(socket: c_int, message: *const libc::msghdr, flags: c_int) -> isize {
-    // SAFETY: the caller's arguments are passed through.
-    unsafe {
-        let held = message.as_ref().and_then(|message| hold(socket, message.msg_iov, message.msg_iovlen));
-        held.unwrap_or_else(|| smbd::sendmsg(socket, message, flags))
-    }
-}
-
-/// Samba sends the response to a READ with this function if [`sendfile`] declines.
-///
-/// # Safety
-///
-/// The caller must meet the requirements of the function of the same name.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn writev(descriptor: c_int, parts: *const libc::iovec, count: c_int) -> isize {
-    // SAFETY: the caller's arguments are passed through.
-    unsafe {
-        hold(descriptor, parts, count.try_into().unwrap_or(0))
-            .unwrap_or_else(|| smbd::writev(descriptor, parts, count))
-    }
-}
-
-/// The VFS operation `sendfile`. Its bytes would pass the held output, so it then makes Samba read them.
-pub(super) unsafe extern "C" fn sendfile(
-    handle: Handle,
-    socket: c_int,
-    fsp: Word,
-    header: Word,
-    offset: Word,
-    len: Word,
-) -> isize {
-    if is_holding() {
-        set_errno(libc::ENOSYS);
-        return -1;
-    }
-    // SAFETY: the caller's arguments are passed through.
-    unsafe { vfs::smb_vfs_call_sendfile(handle.next(), socket, fsp, header, offset, len) }
 }

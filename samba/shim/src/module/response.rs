@@ -4,6 +4,12 @@
 //! completes each request through libtevent, and the type name of the request's state identifies the SMB2
 //! command. So the shim interposes three functions of libtevent. For requests that do not concern the shim,
 //! the interposed functions add only a few memory loads.
+//!
+//! Holding is the default, so a request that the shim does not recognise is slower, but safe:
+//!
+//! - No byte leaves while this process has a change that no response waits for ([`before_output`]).
+//! - A response counts as revealing every file that the process has open. The exceptions are
+//!   [`REVEAL_NOTHING`], and the requests for which the shim knows the files: [`ABOUT_FILES`] and [`NOTIFY`].
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_char, c_int};
@@ -19,15 +25,18 @@ use super::pending::{Hold, Response};
 use super::{
     create_file, files, locks, lookups, previous_session, reclaim, sticky_time, tree_connect, without_module,
 };
-use crate::abi::smbd::{self, Fsp, Stat};
+use crate::abi::smbd::{self, FileId, Fsp, Stat};
 use crate::abi::status::{SUCCESS, Status};
 use crate::abi::vfs::{self, Handle};
 use crate::abi::{tevent, version};
-use crate::connection::{self, deferred, outbox};
+use crate::connection::{self, client, deferred, outbox};
 use crate::self_fence::{self, instance};
 
 /// The statuses with which a working file system ends a listing or a file: NO_MORE_FILES and END_OF_FILE.
 const ROUTINE: [Status; 2] = [0x8000_0006, 0xC000_0011];
+
+/// The start of the type name of each SMB2 request.
+const ANY_REQUEST: &[u8] = b"struct smbd_smb2_";
 
 const TREE_CONNECT: &CStr = c"struct smbd_smb2_tree_connect_state";
 const PREVIOUS_SESSION: &CStr = c"struct smb2srv_session_close_previous_state";
@@ -40,13 +49,32 @@ const QUERY_INFO: &CStr = c"struct smbd_smb2_getinfo_state";
 const QUERY_DIRECTORY: &CStr = c"struct smbd_smb2_query_directory_state";
 const LOCK: &CStr = c"struct smbd_smb2_lock_state";
 const IOCTL: &CStr = c"struct smbd_smb2_ioctl_state";
+const NOTIFY: &CStr = c"struct smbd_smb2_notify_state";
 const SET_INFO: &CStr = c"struct smbd_smb2_setinfo_state";
 
 /// The requests that fail if a sync fails, because their responses tell the client whether its data are safe.
 const ABOUT_DATA: [&CStr; 3] = [WRITE, IOCTL, CLOSE];
 
-/// The requests whose responses can acknowledge or reveal a change of a file.
+/// The requests for which the shim knows which files they have changed or could reveal.
 const ABOUT_FILES: [&CStr; 8] = [CREATE, SET_INFO, READ, QUERY_INFO, QUERY_DIRECTORY, WRITE, IOCTL, CLOSE];
+
+/// The requests whose responses tell nothing about the contents, metadata or names of files.
+const REVEAL_NOTHING: [&CStr; 11] = [
+    c"struct smbd_smb2_request_process_negprot_state",
+    SESSION_SETUP,
+    c"struct smbd_smb2_session_setup_wrap_state",
+    TREE_CONNECT,
+    // These two close files, and Samba frees no tree connect before their syncs have ended.
+    c"struct smbd_smb2_tdis_state",
+    c"struct smbd_smb2_logoff_state",
+    // A FLUSH waits for its sync in the VFS, and a LOCK waits for its report.
+    c"struct smbd_smb2_flush_state",
+    LOCK,
+    // A break, and its acknowledgements.
+    c"struct smbd_smb2_break_state",
+    c"struct smbd_smb2_lease_break_state",
+    c"struct smbd_smb2_oplock_break_state",
+];
 
 thread_local! {
     /// The client handle on which Samba most recently called fstat. Samba calls fstat at the start of a
@@ -116,9 +144,12 @@ unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const
 }
 
 /// Starts the syncs of the changes that a request has made or may have seen, and holds the output for the
-/// latter. Returns the response that waits for the former, or `None` for a request that is not about files.
+/// latter. Returns the response that waits for the former, or `None` unless it is among [`ABOUT_FILES`].
 fn begin_response(request: tevent::Request, kind: &CStr, has_succeeded: bool) -> Option<Rc<Response>> {
     if !ABOUT_FILES.contains(&kind) {
+        if has_succeeded && kind.to_bytes().starts_with(ANY_REQUEST) && !REVEAL_NOTHING.contains(&kind) {
+            hold_revealing(open_files(|file| kind != NOTIFY || file.is_directory()), &[]);
+        }
         return None;
     }
     if has_succeeded {
@@ -126,18 +157,20 @@ fn begin_response(request: tevent::Request, kind: &CStr, has_succeeded: bool) ->
     }
     // Such a request stays incomplete until its response is released.
     let takes_error = has_succeeded && ABOUT_DATA.contains(&kind);
-    let Effects { mut changed, mut revealed, response } = driver::effects(mem::take);
+    let Effects { mut changed, mut revealed, written, response } = driver::effects(mem::take);
+    driver::effects(|effects| effects.written = written);
     // The states of READ, WRITE and IOCTL have their handle among the first members in all versions.
     let handle = || request.first_words(4).find_map(|word| files::handle_at(word.addr()));
     let written = [WRITE, IOCTL].contains(&kind).then(handle).flatten();
     changed.extend(written.map(|(_, file)| file).filter(|file| driver::is_strict(*file)));
+    written.into_iter().for_each(|(_, file)| driver::awaits_writes(file));
     if kind == READ {
-        revealed.extend(handle().map(|(_, file)| file));
+        revealed.extend(handle().map_or_else(|| open_files(|_| has_succeeded), |(_, file)| vec![file]));
     } else if kind == QUERY_INFO {
         revealed
             .extend(EXAMINED.take().and_then(|fsp| files::handle_at(fsp.address())).map(|(_, file)| file));
     } else if kind == QUERY_DIRECTORY {
-        files::all(|all| revealed.extend(all.iter().filter(|it| it.1.is_directory()).map(|(file, _)| *file)));
+        revealed.extend(open_files(files::File::is_directory));
     }
     if kind == QUERY_DIRECTORY || !has_succeeded {
         revealed.extend(lookups::take().into_revealed());
@@ -150,6 +183,17 @@ fn begin_response(request: tevent::Request, kind: &CStr, has_succeeded: bool) ->
     for &file in &changed {
         driver::feed(file, |machine| machine.responds(Rc::clone(&response), Wait::Clients, takes_error));
     }
+    hold_revealing(revealed, &changed);
+    Some(response)
+}
+
+fn open_files(is_wanted: impl Fn(&files::File) -> bool) -> Vec<FileId> {
+    files::all(|all| all.iter().filter(|(_, known)| is_wanted(known)).map(|(file, _)| *file).collect())
+}
+
+/// Holds the output until the `revealed` files are synced. The current request has made the changes of those
+/// that are also among `changed`.
+fn hold_revealing(revealed: Vec<FileId>, changed: &[FileId]) {
     let revealing = Rc::default();
     for file in revealed {
         match changed.contains(&file) {
@@ -160,7 +204,22 @@ fn begin_response(request: tevent::Request, kind: &CStr, has_succeeded: bool) ->
         }
     }
     hold_output(revealing, false);
-    Some(response)
+}
+
+/// Call this before bytes are written to `socket`. If it leads to the client, they wait for all changes that
+/// no response waits for, because they may acknowledge these.
+pub(super) fn before_output(socket: c_int) {
+    if !driver::has_effects() || !client::is_channel(socket) {
+        return;
+    }
+    let Effects { mut changed, revealed, written, response } = driver::effects(mem::take);
+    changed.extend(written);
+    let response = response.unwrap_or_default();
+    for &file in &changed {
+        driver::feed(file, |machine| machine.responds(Rc::clone(&response), Wait::Clients, false));
+    }
+    hold_revealing(revealed, &changed);
+    hold_output(response, true);
 }
 
 /// Leaves a request incomplete until its response is released.

@@ -103,18 +103,46 @@ impl Plan {
         }
     }
 
+    /// Adds a file or directory that was opened without Samba.
+    pub(super) fn add_opened(&mut self, file: fs::File) {
+        self.reopened.push(file);
+    }
+
     /// Adds a named stream, unless the sync of its base file includes it because it is an extended attribute.
     pub(super) fn add_stream(&mut self, stream: Fsp<'static>) {
         let is_called = |name: &[u8]| {
             let start = stream.name().stream().and_then(|own| own.to_bytes().get(..name.len()));
             start.is_some_and(|start| start.eq_ignore_ascii_case(name))
         };
+        let conn = stream.conn();
+        let is_apple_double = is_called(b":AFP_Resource")
+            && conn.has_module(c"fruit")
+            && !conn.option_of(c"fruit", c"resource").to_bytes().eq_ignore_ascii_case(b"stream");
         // With `fruit:metadata = stream`, `vfs_fruit` panics if the Finder info is synced through it.
-        let is_attribute = is_called(b":AFP_AfpInfo")
-            || (stream.conn().has_module(c"streams_xattr") && !is_called(b":AFP_Resource"));
-        if stream.kernel_descriptor().is_some() || !(is_attribute || needs_main_loop(stream)) {
+        let is_attribute =
+            is_called(b":AFP_AfpInfo") || (conn.has_module(c"streams_xattr") && !is_apple_double);
+        if stream.kernel_descriptor().is_some() {
+            self.handles.push(stream);
+        } else if is_attribute || (is_apple_double && self.add_apple_double(stream)) {
+            // The plan already has the file that contains the stream.
+        } else if needs_main_loop(stream) {
+            // Only a sync of the whole file system reaches this stream.
+            self.missing = Some(libc::ENOENT);
+        } else {
             self.handles.push(stream);
         }
+    }
+
+    /// Adds the file `._NAME` in which `vfs_fruit` keeps a resource fork, and its directory. Returns false if
+    /// there is no such file.
+    fn add_apple_double(&mut self, fork: Fsp<'static>) -> bool {
+        let (directory, name) = split(fork.base().unwrap_or(fork).name().path());
+        let name = CString::new([b"._", name.to_bytes()].concat()).unwrap_or_default();
+        let exists = self.open(fork.conn(), &directory, &name);
+        if exists {
+            self.add_directory(fork.conn(), &directory);
+        }
+        exists
     }
 
     /// Opens a file or directory and adds it to the plan. Returns false if it no longer exists.
