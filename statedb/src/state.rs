@@ -23,6 +23,7 @@ mod databases;
 mod delete_on_close;
 mod drain;
 mod event;
+mod examination;
 mod fence_target;
 mod file_state;
 mod hash;
@@ -71,6 +72,7 @@ pub use databases::{
 pub use delete_on_close::{DeletePending, DeleteState};
 pub use drain::DrainCause;
 pub use event::{Event, EventKind, Subject};
+pub use examination::{Examination, FileExamined};
 pub use fence_target::{FenceTarget, FenceTerms, FencedMachine, SESSIONS_MAX, StorageSession, TargetChange};
 pub use file_state::{FileChanging, FileStamp, FileState, FileSynced};
 pub use hash::fnv_1a;
@@ -255,6 +257,8 @@ impl State {
             Command::ChangeStorage { node, after, change } => Ok(self.change_storage(*node, *after, change)),
             Command::ChangeFenceTarget(change) => Ok(self.change_fence_target(change)),
             Command::ClientsWait { owner, wait } => Ok(self.set_clients_wait(*owner, *wait)),
+            Command::FilesExamined { node, files } => Ok(self.files_examined(*node, files)),
+            Command::DoubtOpen { open } => Ok(self.doubt_open(*open)),
             Command::ExpireOpens => Ok(self.expire_opens()),
             Command::OrphanOpens { opens } => Ok(self.orphan_opens(opens)),
             Command::ChangeSettings(change) => self.change_settings(change),

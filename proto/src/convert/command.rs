@@ -1,9 +1,9 @@
 //! Conversions of `Command` and of the settings.
 
 use statedb::{
-    AddressList, ChangeSettings, Command, DatabaseChange, DatabaseCluster, DatabaseMember, Limits, LogId,
-    Observation, ObservationKind, Origin, Remedy, SealedRow, Settings, SettingsChange, Silence, Staged,
-    StorageChange, Timing, Transaction, Votes,
+    AddressList, ChangeSettings, Command, DatabaseChange, DatabaseCluster, DatabaseMember, FileExamined,
+    Limits, LogId, Observation, ObservationKind, Origin, Remedy, SealedRow, Settings, SettingsChange,
+    Silence, Staged, StorageChange, Timing, Transaction, Votes,
 };
 
 use super::field::*;
@@ -30,6 +30,7 @@ oneofs! {
         value: ChangeSettings Observe ReportHook ChangeDatabases Remediate ChangeFenceTarget SetAddressList
             ChangePlacement;
         one:
+            DoubtOpen { open } = DoubtOpen,
             CloseOpen { open } = CloseOpen, DrainNode { node } = DrainNode,
             UndrainNode { node } = UndrainNode, StopNode { node } = StopNode, StartNode { node } = StartNode;
         message:
@@ -40,6 +41,7 @@ oneofs! {
             FromSmbServer = pb::FromSmbServer { origin, request }
             ChangeStorage = pb::ChangeStorage { after, change; node = node_id }
             ClientsWait = pb::ClientsWait { owner, wait }
+            FilesExamined = pb::FilesExamined { files; node = node_id }
     }
     StorageChange = pb::change_storage::Change {
         empty: Release RequestFence AbandonFence Forget;
@@ -67,6 +69,7 @@ oneofs! {
 }
 oneof_messages! { Command = pb::Command { command } DatabaseChange = pb::DatabaseChange { change } }
 messages! {
+    FileExamined = pb::FileExamined { file, stamp, is_final }
     DatabaseCluster = pb::DatabaseCluster { view, revision, key_id, origin, members, staged }
     AddressList = pb::AddressList { revision, entries, tag }
     Staged = pb::Staged { writer, database, id, missing, growth }

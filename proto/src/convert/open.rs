@@ -30,7 +30,8 @@ messages! {
     FileKey = pb::FileKey { device, inode, extid }
     FileStamp = pb::FileStamp { size, write_time_ns, change_time_ns }
     FileState = pb::FileState {
-        synced, is_changing, unchanged_until_ns, born_ns, is_dirty, is_stale, is_relaxed, root_device
+        synced, is_changing, unchanged_until_ns, born_ns, is_dirty, is_stale, is_relaxed, root_device,
+        examined, is_in_doubt
     }
     AppInstanceVersion = pb::AppInstanceVersion { high, low }
     ByteRangeLock = pb::ByteRangeLock { offset, length, exclusive }

@@ -36,4 +36,4 @@ mod stamp;
 pub use machine::{
     Action, Announcement, Audience, Change, Errno, Machine, Marks, Mode, QUIET_TICKS, SyncResult, Wait,
 };
-pub use stamp::{Found, unchanged_until_ns};
+pub use stamp::{Comparison, Found, unchanged_until_ns};

@@ -120,7 +120,7 @@ pub struct Machine<R> {
     round: Round,
     responses: VecDeque<Response<R>>,
     cluster: Cluster,
-    /// Whether any sync has failed or was impossible. The page cache may then differ from the storage for ever.
+    /// Whether a sync has failed or was impossible. The page cache may then differ from the storage for ever.
     has_failed: bool,
     /// The error of a sync that no client has got yet.
     error: Option<Errno>,

@@ -30,6 +30,11 @@ pub struct FileState {
     pub is_dirty: bool,
     /// The device of the share's root, as in Samba's file ids. 0 if it is unknown.
     pub root_device: u64,
+    /// The file as a survivor has found it, after its process ended while changing it. If `is_changing` is
+    /// still set, writes of that process could arrive afterwards.
+    pub examined: Option<FileStamp>,
+    /// Whether another program may have changed the file, in a way that no comparison can tell.
+    pub is_in_doubt: bool,
 }
 
 /// The state that a client has set on its handle. Samba keeps this state in memory, and writes it to the
@@ -123,6 +128,34 @@ pub struct Deletion {
     pub uid: u32,
     /// The groups of the user's logon, from [`crate::Request::StoreOpen`]. `None` if they are unknown.
     pub groups: Option<Vec<u8>>,
+}
+
+/// A request to read the sizes and times of files whose processes have ended while they were changing them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Examination {
+    /// The name of the share.
+    pub share: Vec<u8>,
+    /// The absolute path of the share's root, as resolved for the client.
+    pub directory: Vec<u8>,
+    /// See [`FileState::root_device`].
+    pub root_device: u64,
+    /// See [`Deletion::owner`].
+    pub owner: Vec<u8>,
+    /// See [`Deletion::uid`].
+    pub uid: u32,
+    /// See [`Deletion::groups`].
+    pub groups: Option<Vec<u8>>,
+    /// The files.
+    pub files: Vec<NamedFile>,
+}
+
+/// A file in a share.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct NamedFile {
+    /// Samba's id of the file.
+    pub file: [u8; 24],
+    /// Its path, relative to the share's root.
+    pub path: Vec<u8>,
 }
 
 /// The result of a [`Deletion`]. The numbers are part of the protocol.

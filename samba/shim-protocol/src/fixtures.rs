@@ -13,6 +13,8 @@ const FILE_STATE: FileState = FileState {
     born_ns: 6,
     is_dirty: true,
     root_device: 5,
+    examined: Some(FileStamp { size: 7, write_time_ns: 8, change_time_ns: 9 }),
+    is_in_doubt: true,
 };
 
 /// Requests of most kinds.
@@ -111,10 +113,12 @@ fn about_changes() -> [Request; 2] {
     ]
 }
 
-fn before_a_create() -> [Request; 7] {
+fn before_a_create() -> [Request; 9] {
     [
         Request::Opening { file: [7; 24], path: b"a/b".to_vec(), may_write: true },
         Request::NextDeletion,
+        Request::Examined { found: vec![None, FILE_STATE.examined] },
+        Request::InDoubt { open: 7 },
         Request::Deleting { file: [7; 24] },
         Request::Deleted { file: [7; 24], result: Deleted::Failed, status: 0xC000_0022 },
         Request::Contending { file: [7; 24], access: 1 },
@@ -151,6 +155,10 @@ pub fn replies() -> Vec<Reply> {
         Reply::NotDurable,
         Reply::Claimed { known: Some(FILE_STATE), deletes_file: true, has_marked_file: false },
         Reply::Replayed { committed: Some(FILE_STATE.synced) },
+        Reply::Examine(Box::new(crate::Examination {
+            files: vec![crate::NamedFile { file: [7; 24], path: b"file".into() }],
+            ..crate::Examination::default()
+        })),
         Reply::Delete(Box::new(Deletion {
             share: b"data".to_vec(),
             directory: b"/srv/data".to_vec(),

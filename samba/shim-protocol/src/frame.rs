@@ -40,8 +40,8 @@
 //! - It treats a reset connection like a closed one: a process may exit without reading a reply.
 
 use crate::file::{
-    Create, Deleted, Deletion, FileStamp, FileState, HandleState, Refusal, Rehearsal, Rehearsed, RootDetails,
-    StorageSession,
+    Create, Deleted, Deletion, Examination, FileStamp, FileState, HandleState, NamedFile, Refusal, Rehearsal,
+    Rehearsed, RootDetails, StorageSession,
 };
 use crate::tdb::{Database, TdbError};
 
@@ -368,10 +368,22 @@ pub enum Request {
         /// See [`Create::name`].
         name: u64,
     },
-    /// Asks for the next file to delete on behalf of a dead process. The reply is [`Reply::Delete`], or
-    /// [`Reply::Proceed`] if there is no such file. Only a deleter process sends this request (see
-    /// [`crate::PageWriter::want_deleter`]).
+    /// Asks for the next work on behalf of a dead process. The reply is [`Reply::Examine`],
+    /// [`Reply::Delete`], or [`Reply::Proceed`] if there is none. Only a deleter process sends this request
+    /// (see [`crate::PageWriter::want_deleter`]).
     NextDeletion,
+    /// Reports the result of a [`Reply::Examine`].
+    Examined {
+        /// The state of each file, in the order of the request, or `None` for a file that was not found. The
+        /// list is empty if the storage of the share is not mounted.
+        found: Vec<Option<FileStamp>>,
+    },
+    /// Reports that a reclaim cannot tell whether another program has changed the file. The process breaks
+    /// the lease after its response.
+    InDoubt {
+        /// Identifies the open by the low 32 bits of its persistent id.
+        open: u32,
+    },
     /// Asks whether the deletion still holds, now that the deleter keeps all writers out of the file. The
     /// reply is [`Reply::Proceed`], or [`Reply::Skip`] if a client has saved the file meanwhile.
     Deleting {
@@ -557,6 +569,8 @@ pub enum Reply {
     },
     /// Delete this file, and report the result.
     Delete(Box<Deletion>),
+    /// Examine these files, and report the result.
+    Examine(Box<Examination>),
     /// Run this rehearsal, and report the result.
     Rehearse(Box<Rehearsal>),
     /// The cluster does not protect the open that this record describes. If the open is new, `smbd` grants it
@@ -721,6 +735,8 @@ messages!(Request {
     0x31 => EnterShare { tree_id, directory, device, follows_wide_links },
     0x32 => LeaveShare { tree_id },
     0x33 => Relaxed { tree_id },
+    0x73 => Examined { found },
+    0x74 => InDoubt { open },
 });
 
 messages!(Reply {
@@ -743,6 +759,7 @@ messages!(Reply {
     0x8E => SyncEachChange,
     0x8F => Replayed { committed },
     0xA0 => NotDurable,
+    0xF3 => Examine(examination),
 });
 
 /// Splits the byte stream of a connection into frames.
@@ -873,7 +890,11 @@ fields!(structures:
     RecordKey { database, key }
     Record { database, key, value }
     FileStamp { size, write_time_ns, change_time_ns }
-    FileState { synced, is_changing, unchanged_until_ns, born_ns, is_dirty, root_device }
+    FileState {
+        synced, is_changing, unchanged_until_ns, born_ns, is_dirty, root_device, examined, is_in_doubt
+    }
+    Examination { share, directory, root_device, owner, uid, groups, files }
+    NamedFile { file, path }
     HandleState { position, allocation_size, is_write_time_sticky, has_marked_file }
     Create { name, client_guid, create_guid, directory, uid, file, lease, announces }
     Deletion { share, directory, path, file, state, owner, uid, groups }

@@ -41,8 +41,8 @@ mod tdb;
 mod version;
 
 pub use file::{
-    Create, DEVICE_LINE, Deleted, Deletion, FileStamp, FileState, HandleState, NOT_OFFERED, Refusal,
-    Rehearsal, Rehearsed, RootDetails, StorageSession, time_of_day_ns,
+    Create, DEVICE_LINE, Deleted, Deletion, Examination, FileStamp, FileState, HandleState, NOT_OFFERED,
+    NamedFile, Refusal, Rehearsal, Rehearsed, RootDetails, StorageSession, time_of_day_ns,
 };
 pub use frame::{ANY_FILE, FrameBuffer, FrameError, Intent, Record, RecordKey, Reply, Request};
 pub use page::{

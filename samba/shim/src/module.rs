@@ -17,6 +17,7 @@
 //! | `response` | what has to happen before a client gets a response |
 //! | `lookups` | the names and files that a response reveals without a handle of them |
 //! | `reclaim`, `moved_file`, `create_contexts` | a reclaim, and the comparison of its file |
+//! | `examination`, `doubt` | files that a dead process was changing, and handles whose file is in doubt |
 //! | `replay` | a CREATE that a client sends again, because its server died |
 //! | `stale_leases` | the leases that Samba leaves behind for disconnected opens |
 //! | `locks`, `lock_view` | the report of a LOCK with its lock sequence; the locks that a reclaim sees |
@@ -54,8 +55,10 @@ mod dead_mount;
 mod deletion;
 mod demand;
 mod depot;
+mod doubt;
 mod driver;
 mod evictions;
+mod examination;
 mod files;
 mod files_at_rest;
 mod groups;

@@ -134,6 +134,20 @@ pub enum Command {
         /// The new value.
         wait: bool,
     },
+    /// Reports the state of files whose processes have ended while they were changing them. Needs cluster
+    /// version 7.
+    FilesExamined {
+        /// The node that has examined them.
+        node: NodeId,
+        /// What it has found.
+        files: Vec<super::FileExamined>,
+    },
+    /// Reports that a reclaim cannot tell whether another program has changed the file. Needs cluster
+    /// version 7.
+    DoubtOpen {
+        /// The open that is being reclaimed.
+        open: DurableFileId,
+    },
     /// A request from an SMB server. It is applied exactly once, and only if the server's incarnation is up.
     FromSmbServer {
         /// The server that sent the request, and the request's sequence number.
@@ -426,6 +440,8 @@ impl fmt::Display for Command {
             Self::ChangeStorage { node, after, change } => write!(f, "storage {node} {change} after={after}"),
             Self::ChangeFenceTarget(change) => write!(f, "fence-target {change}"),
             Self::ClientsWait { owner, wait } => write!(f, "clients-wait {owner} wait={wait}"),
+            Self::FilesExamined { node, files } => write!(f, "files-examined {node} files={}", files.len()),
+            Self::DoubtOpen { open } => write!(f, "doubt-open open={open}"),
             Self::Remediate(remedy) => write!(f, "remediate {remedy}"),
             Self::Barrier => f.write_str("barrier"),
             Self::Canary => f.write_str("canary"),

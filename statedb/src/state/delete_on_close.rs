@@ -12,8 +12,8 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use crate::state::{
-    Arbiter, Durability, EventKind, FileKey, FileState, Open, OpenDescription, Outcome, Owner, Rejection,
-    ShareName, Sid, State,
+    Arbiter, Durability, EventKind, FileKey, FileState, NodeId, Open, OpenDescription, Outcome, Owner,
+    Rejection, ShareName, Sid, State,
 };
 
 /// A file that is to be deleted.
@@ -142,14 +142,14 @@ impl State {
         })
     }
 
-    /// Edits the file state that is recorded with a pending deletion in the storage of `owner`.
+    /// Edits the file state that is recorded with a pending deletion in the storage of `node`.
     pub(super) fn edit_deleted_file(
         &mut self,
-        owner: Owner,
+        node: NodeId,
         file: FileKey,
         edit: impl FnOnce(&mut FileState),
     ) {
-        if self.deletes.get(&file).is_some_and(|pending| self.has_current_copy(owner.node, &pending.share))
+        if self.deletes.get(&file).is_some_and(|pending| self.has_current_copy(node, &pending.share))
             && let Some(known) = self.deletes.get_mut(&file).and_then(|pending| pending.file_state.as_mut())
         {
             edit(known);

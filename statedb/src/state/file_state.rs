@@ -45,6 +45,11 @@ pub struct FileState {
     pub is_relaxed: bool,
     /// The device number of the share's root, as the SMB server sees it. 0 if it is unknown.
     pub root_device: u64,
+    /// The file as a survivor has [found](super::Examination) it, after its process ended while changing it.
+    /// It takes the place of `synced` in a comparison, until the next announcement or report.
+    pub examined: Option<FileStamp>,
+    /// Whether another program may have changed the file while the open had no process. This never ends.
+    pub is_in_doubt: bool,
 }
 
 /// A process of an SMB server is about to change a file.

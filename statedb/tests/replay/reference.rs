@@ -81,6 +81,8 @@ impl Reference {
             | Command::ChangeStorage { .. }
             | Command::ChangeFenceTarget(_)
             | Command::ClientsWait { .. }
+            | Command::FilesExamined { .. }
+            | Command::DoubtOpen { .. }
             | Command::Remediate(_)
             | Command::ReportHook(_)
             | Command::SetAddressList(_)

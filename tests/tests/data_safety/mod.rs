@@ -4,6 +4,7 @@
 //! The control of these tests is [`scene::Mode::Plain`]: the same steps on Samba without Holdfast, where the
 //! failure is a lost connection.
 
+mod busy_at_death;
 mod deferred_opens;
 mod deletions;
 mod devices;

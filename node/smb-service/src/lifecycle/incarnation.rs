@@ -137,6 +137,8 @@ impl Incarnation {
             }
             Request::Opening { .. }
             | Request::NextDeletion
+            | Request::Examined { .. }
+            | Request::InDoubt { .. }
             | Request::Deleting { .. }
             | Request::Deleted { .. } => {
                 return self.reply_about_deletion(request, process).await;
@@ -166,7 +168,7 @@ impl Incarnation {
         Ok(Reply::Proceed)
     }
 
-    /// Handles the requests about pending deletions.
+    /// Handles the requests about pending deletions and examinations.
     async fn reply_about_deletion(&self, request: &Request, process: u32) -> Result<Reply, Refused> {
         match *request {
             Request::Opening { file: shim_protocol::ANY_FILE, ref path, .. } => {
@@ -179,6 +181,8 @@ impl Incarnation {
                 }
             }
             Request::NextDeletion => return Ok(self.deletions.next(process).await),
+            Request::Examined { ref found } => self.deletions.examinations.ended(process, found).await,
+            Request::InDoubt { open } => return Ok(self.deletions.examinations.doubt(open_of(open)).await),
             Request::Deleting { file } => return Ok(self.deletions.confirm(file_of(file)).await),
             Request::Deleted { file, result, status } => {
                 self.deletions.ended(file_of(file), result, status).await?

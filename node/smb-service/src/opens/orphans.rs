@@ -1,9 +1,10 @@
 //! Writes the records of orphans into this node's databases, so that their clients can reclaim them here.
-//! Also completes the deletions that dead processes have left pending.
+//! Also examines the files that dead processes were changing, and completes their deletions.
 
 pub(crate) mod crashed_processes;
 pub(crate) mod databases;
 pub(crate) mod deletions;
+pub(crate) mod examinations;
 mod plan;
 pub(crate) mod progress;
 pub(crate) mod reconciler;

@@ -31,6 +31,7 @@ pub(crate) fn from_smbd(state: shim_protocol::FileState, is_relaxed: bool) -> Fi
         is_stale: false,
         is_relaxed,
         root_device: state.root_device,
+        ..FileState::default()
     }
 }
 
@@ -38,9 +39,15 @@ pub(crate) fn from_smbd(state: shim_protocol::FileState, is_relaxed: bool) -> Fi
 /// file, to detect changes by other programs. Without a `state`, every file matches.
 pub(crate) fn for_smbd(state: Option<FileState>) -> shim_protocol::FileState {
     let state = state.unwrap_or(FileState { is_changing: true, ..FileState::default() });
-    let FileStamp { size, write_time_ns, change_time_ns } = state.synced;
+    let stamp = |FileStamp { size, write_time_ns, change_time_ns }| shim_protocol::FileStamp {
+        size,
+        write_time_ns,
+        change_time_ns,
+    };
     shim_protocol::FileState {
-        synced: shim_protocol::FileStamp { size, write_time_ns, change_time_ns },
+        synced: stamp(state.synced),
+        examined: state.examined.map(stamp),
+        is_in_doubt: state.is_in_doubt,
         is_changing: state.is_changing,
         unchanged_until_ns: state.unchanged_until_ns,
         born_ns: state.born_ns,

@@ -33,7 +33,11 @@ const FILE_STATE: FileState = FileState {
     is_stale: true,
     is_relaxed: false,
     root_device: 65,
+    examined: None,
+    is_in_doubt: false,
 };
+
+const EXAMINED: FileState = FileState { examined: Some(FILE_STATE.synced), is_in_doubt: true, ..FILE_STATE };
 
 fn share() -> ShareName {
     ShareName::new("data")
@@ -203,6 +207,7 @@ pub(super) fn requests() -> Named<Request> {
         ("file-synced", Request::FileSynced(synced)),
         ("grant-file-state", grant(OpenDescription { file_state: Some(FILE_STATE), ..plain_description() })),
         ("grant-relaxed", grant(OpenDescription { file_state: Some(relaxed), ..plain_description() })),
+        ("grant-examined", grant(OpenDescription { file_state: Some(EXAMINED), ..plain_description() })),
         ("update-by-digest", Request::Update(by_digest)),
         ("update-locks", Request::Update(locks.into())),
     ]
@@ -311,6 +316,14 @@ pub(super) fn commands() -> Named<Command> {
         ("change-fence-target-with-tags", Command::ChangeFenceTarget(target_change_with_tags())),
         ("change-fence-target-with-watchdog", Command::ChangeFenceTarget(target_change_with_watchdog())),
         ("clients-wait", Command::ClientsWait { owner: OWNER, wait: true }),
+        (
+            "files-examined",
+            Command::FilesExamined {
+                node: NodeId(2),
+                files: vec![statedb::FileExamined { file: FILE, stamp: FILE_STATE.synced, is_final: true }],
+            },
+        ),
+        ("doubt-open", Command::DoubtOpen { open: OPEN }),
         ("storage-attach", change_storage(StorageChange::Attach { host: "files2".into() })),
         ("storage-release", change_storage(StorageChange::Release)),
         ("storage-request-fence", change_storage(StorageChange::RequestFence)),

@@ -658,6 +658,12 @@ impl<'a> Fsp<'a> {
         unsafe { fh_get_position_information(self.get(|fsp| fsp.fd_handle)) }
     }
 
+    /// The number by which the share modes and break messages know the handle within its process.
+    pub(crate) fn share_file_id(self) -> u64 {
+        // SAFETY: every open file has an `fd_handle`.
+        unsafe { fh_get_gen_id(self.get(|fsp| fsp.fd_handle)) }
+    }
+
     pub(crate) fn has(self, flag: Flag) -> bool {
         let (byte, bit) = flag.place();
         self.get(|fsp| fsp.flags[byte] & bit != 0)
@@ -702,6 +708,9 @@ impl<'a> Fsp<'a> {
 pub(crate) enum Close {
     Normal = 0,
 }
+
+/// `MSG_SMB_BREAK_REQUEST` (Samba's `messaging.idl`).
+pub(crate) const BREAK_REQUEST: u32 = 0x0306;
 
 /// `struct server_id`, which identifies a process.
 #[repr(C)]
@@ -770,6 +779,9 @@ real! {
     ) -> Status;
     fn vfs_file_id_from_sbuf(conn: Conn, stat: &Stat) -> FileId;
     fn fh_get_position_information(fd_handle: Opaque) -> u64;
+    fn fh_get_gen_id(fd_handle: Opaque) -> u64;
+    fn set_delete_on_close(fsp: Fsp, deletes: bool, token: Opaque, unix_token: Opaque) -> bool;
+    fn messaging_server_id(messaging: Opaque) -> ServerId;
     fn fsp_get_pathref_fd(fsp: Fsp) -> c_int;
     fn fsp_set_fd(fsp: Fsp, fd: c_int) -> ();
     fn create_internal_fsp(conn: Conn, name: Name, fsp: &mut Option<Fsp>) -> Status;

@@ -3,7 +3,8 @@
 //! When the sidecar asks for it, the main process of `smbd` forks a *deleter*. This process has no client.
 //! For each file it connects to the share as the user of the open, opens the file with FILE_DELETE_ON_CLOSE
 //! and closes it. So the rights of the user, the share modes, the recycle bin and the audit log apply. If a
-//! deletion hangs, it blocks only its own deleter, and the sidecar requests another deleter.
+//! deletion hangs, it blocks only its own deleter, and the sidecar requests another deleter. A deleter also
+//! [examines](super::examination) the files that a dead process was changing.
 //!
 //! Until the deleter gets to a file, none of Samba's records marks that file for deletion. So when a client
 //! opens such a file, the shim asks the sidecar whether the client may do so. Once Samba has opened the file
@@ -16,12 +17,13 @@ use std::ffi::{CStr, c_int};
 use std::ptr;
 use std::time::Duration;
 
+use durability::Comparison;
 use shim_protocol::paths::{ConfiguredPath, OUTSIDE_SHARE, RelativePath, ShareRoot};
 use shim_protocol::{ANY_FILE, Deleted, Deletion, Refusal, Reply, Request, TdbError};
 
 use super::impersonation::{as_user, connect, session_of, share_named};
 use super::wanted::Wanted;
-use super::{stamp, sync, tree_connect};
+use super::{examination, stamp, sync, tree_connect};
 use crate::abi::smbd::{self, Close, Conn, FileId, Fsp, Name};
 use crate::abi::status::{self, Status, checked};
 use crate::abi::tevent::{Events, Frame};
@@ -137,7 +139,7 @@ fn poll() {
     start();
 }
 
-/// The main function of a deleter. It deletes files until the sidecar has no more for it.
+/// The main function of a deleter. It works until the sidecar has no more files for it.
 fn run_deleter() {
     let Some(events) = Events::main() else { return };
     // SAFETY: `prctl` gets a C string. Samba itself calls `smbd_reinit_after_fork` after a fork.
@@ -149,28 +151,43 @@ fn run_deleter() {
     // `smbd_reinit_after_fork`, because the event loop uses them until then.
     connection::client::close_listeners();
     while status == status::SUCCESS
-        && let Some(Reply::Delete(deletion)) = connection::ask(&Request::NextDeletion)
+        && let Some(work) = connection::ask(&Request::NextDeletion)
     {
+        // Reload the configuration, because the main process may not know a new share yet.
+        // SAFETY: this process is not connected to any share.
+        let reload = || unsafe { smbd::reload_services(ptr::null_mut(), ptr::null_mut(), true) };
         // Create the talloc frame here, so that it is dropped only after we have reported the result to the
         // sidecar. Dropping it closes the connection to the share, which takes seconds with libgfapi.
         let frame = Frame::new();
-        let (result, status) = match delete_as_user(&frame, &deletion) {
-            Ok(result) => (result, status::SUCCESS),
-            // Samba's records already mark the file for deletion, so our work is done. Samba deletes the file
-            // when its last client closes it, unless a client clears the mark.
-            Err(status @ status::DELETE_PENDING) => (Deleted::Done, status),
-            Err(status @ status::SHARING_VIOLATION) => (Deleted::InUse, status),
-            Err(status) => (Deleted::Failed, status),
+        let result = match work {
+            Reply::Examine(job) => {
+                reload();
+                Request::Examined { found: examination::examine(&frame, &job) }
+            }
+            Reply::Delete(deletion) => {
+                reload();
+                report_of(&deletion, delete_as_user(&frame, &deletion))
+            }
+            _ => return,
         };
-        connection::ask(&Request::Deleted { file: deletion.file, result, status });
+        connection::ask(&result);
     }
+}
+
+fn report_of(deletion: &Deletion, result: Result<Deleted, Status>) -> Request {
+    let (result, status) = match result {
+        Ok(result) => (result, status::SUCCESS),
+        // Samba's records already mark the file for deletion, so our work is done. Samba deletes the file
+        // when its last client closes it, unless a client clears the mark.
+        Err(status @ status::DELETE_PENDING) => (Deleted::Done, status),
+        Err(status @ status::SHARING_VIOLATION) => (Deleted::InUse, status),
+        Err(status) => (Deleted::Failed, status),
+    };
+    Request::Deleted { file: deletion.file, result, status }
 }
 
 /// Connects to the file's share, and deletes the file as the user who requested the deletion.
 fn delete_as_user(frame: &Frame, deletion: &Deletion) -> Result<Deleted, Status> {
-    // Reload the configuration, because the main process may not know a new share yet.
-    // SAFETY: this process is not connected to any share.
-    unsafe { smbd::reload_services(ptr::null_mut(), ptr::null_mut(), true) };
     let (session, user) = session_of(frame, &deletion.owner, deletion.groups.as_deref(), deletion.uid)?;
     let share = share_named(frame, &deletion.share).ok_or(status::BAD_NETWORK_NAME)?;
     let path = RelativePath::new(&deletion.path).ok_or(OUTSIDE_SHARE)?;
@@ -212,11 +229,11 @@ fn delete(conn: Conn, path: &RelativePath, deletion: &Deletion) -> Result<Delete
     let frame = Frame::new();
     let path = path.as_c_str();
     let known = &deletion.state;
-    // Do not delete a file that has been modified since the cluster recorded its state. A file that has been
-    // rolled back to an older state (`FileRolledBack`) is still deleted.
+    // Do not delete a file that may have been modified since the cluster recorded its state. A file that has
+    // been rolled back to an older state (`FileRolledBack`) is still deleted.
     let is_changed = |fsp| {
         let found = stamp::on_storage(fsp).ok_or(status::UNEXPECTED_IO_ERROR);
-        found.map(|found| found.compare(known) == Err(Refusal::FileChanged))
+        found.map(|found| matches!(found.compare(known), Ok(Comparison::Unknown) | Err(Refusal::FileChanged)))
     };
     let find = || match conn.find(&frame, path) {
         Ok((name, fsp)) if fsp.file_id() == FileId::of_key(deletion.file) => {

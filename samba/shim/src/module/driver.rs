@@ -148,6 +148,7 @@ pub(super) fn protect(fsp: Fsp, id: u32, share: Protected, has_created: bool) ->
         born_ns: fsp.birth_time_ns().unwrap_or(0),
         is_dirty: marks.is_dirty,
         root_device: share.root_device,
+        ..FileState::default()
     };
     add_open(fsp, id, &state, marks);
     Some(state)
@@ -155,8 +156,13 @@ pub(super) fn protect(fsp: Fsp, id: u32, share: Protected, has_created: bool) ->
 
 /// Like [`protect`], for a reclaimed open. `known` is the file state that the cluster has recorded.
 pub(super) fn protect_reclaimed(fsp: Fsp, id: u32, share: Protected, known: &FileState) {
-    prepare_open(fsp, share);
-    add_open(fsp, id, known, Marks { is_changing: known.is_changing, ..Marks::default() });
+    let file = prepare_open(fsp, share);
+    // Each change of an examined file needs an announcement, because that makes the examination void.
+    let is_changing = known.is_changing && known.examined.is_none();
+    add_open(fsp, id, known, Marks { is_changing, ..Marks::default() });
+    if known.examined.is_some() {
+        feed(file, |machine| machine.may_be_unsynced());
+    }
 }
 
 /// Makes this process responsible for the changes that any process has left unsynced in the file of a durable

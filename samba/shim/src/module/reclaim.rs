@@ -14,16 +14,18 @@
 //!   tdb_store                               Samba has granted the reclaim; the sidecar reports it
 //! ```
 //!
-//! If the file is not found, the node may have died during a rename (see [`super::moved_file`]).
+//! If the file is not found, the node may have died during a rename (see [`super::moved_file`]). If the
+//! comparison cannot tell whether the file has changed, see [`super::doubt`].
 
 use std::cell::Cell;
 use std::ffi::{CStr, CString, c_int};
 
+use durability::{Comparison, Found};
 use shim_protocol::{FileState, Intent, Refusal, Request, time_of_day_ns};
 
 use super::own_opens::own_opens;
 use super::tree_connect::Protected;
-use super::{driver, evictions, files_at_rest, moved_file, stamp, sticky_time, tree_connect};
+use super::{doubt, driver, evictions, files_at_rest, moved_file, stamp, sticky_time, tree_connect};
 use crate::abi::cookie::{self, Cookie, NDR_INVALID};
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp};
 use crate::abi::status::{INVALID_PARAMETER, OBJECT_NAME_NOT_FOUND, SUCCESS, Status};
@@ -78,6 +80,7 @@ struct Reclaim {
     /// The new handle, once Samba has opened the file.
     fsp: Option<Fsp<'static>>,
     refusal: Option<Refusal>,
+    is_in_doubt: bool,
 }
 
 /// The paths of a file that was renamed without a change to Samba's records.
@@ -195,7 +198,7 @@ pub(super) unsafe extern "C" fn durable_reconnect(
     };
     // SAFETY: `conn` is kept only for the duration of the reclaim, which ends before this function returns.
     let conn = unsafe { conn.kept() };
-    let begun = Reclaim { conn, open, claimed, cookie: None, fsp: None, refusal: None };
+    let begun = Reclaim { conn, open, claimed, cookie: None, fsp: None, refusal: None, is_in_doubt: false };
     // The cluster protects this open, so refuse the reclaim unless the client is in a protected share.
     let Ok(Some(share)) = tree_connect::entered(conn) else {
         Reclaim { refusal: Some(Refusal::OtherSharePath), ..begun }.give_back(id, OBJECT_NAME_NOT_FOUND);
@@ -236,6 +239,9 @@ impl Reclaim {
         };
         fsp.set(Flag::InitialDeleteOnClose, self.claimed.deletes_file);
         fsp.set(Flag::DeleteOnClose, self.claimed.has_marked_file);
+        if self.is_in_doubt {
+            doubt::distrust(fsp, id);
+        }
         let found = stamp::of(fsp);
         let stamp = found.map_or(known.synced, |found| found.stamp);
         // CephFS may raise a file's write time when it evicts a node, and we must then restore the old time.
@@ -248,7 +254,10 @@ impl Reclaim {
         evictions::note_change_time(fsp, stamp.change_time_ns.max(known.synced.change_time_ns));
         driver::protect_reclaimed(fsp, id, share, &known);
         files_at_rest::look_later();
-        sticky_time::restore(fsp, known.synced.write_time_ns, by_storage);
+        // In doubt, the write time may be that of another program, whose backup could rely on it.
+        if !self.is_in_doubt {
+            sticky_time::restore(fsp, known.synced.write_time_ns, by_storage);
+        }
     }
 
     /// Undoes the claim after a refused reclaim: stores the open's record as disconnected again, and tells
@@ -282,16 +291,18 @@ impl Reclaim {
 
     /// Finds the file that `cookie` refers to, and compares that file with the state that the cluster has
     /// recorded.
-    fn accept(&self, cookie: Cookie) -> Result<(), Refusal> {
-        let Some(known) = &self.claimed.known else { return Ok(()) };
+    fn accept(&self, cookie: Cookie) -> Result<Comparison, Refusal> {
+        let Some(known) = &self.claimed.known else { return Ok(Comparison::Unchanged) };
         let ids = (cookie.file(), cookie.inode());
-        if let Some(to) = locate(self.conn, cookie.share_path(), cookie.path(), ids, known)? {
+        let (found, moved) = find(self.conn, cookie.share_path(), cookie.path(), ids)?;
+        let comparison = found.compare(known)?;
+        if let Some(to) = moved {
             let from = cookie.path().to_owned();
             // SAFETY: `RENAME` keeps the string `to` alive until the reclaim has ended.
             unsafe { cookie.set_path(&to) };
             RENAME.set(Some(Rename { from, to }));
         }
-        Ok(())
+        Ok(comparison)
     }
 }
 
@@ -301,10 +312,21 @@ pub(super) fn locate(
     conn: Conn,
     root: &CStr,
     path: &CStr,
-    (file, inode): (FileId, u64),
+    ids: (FileId, u64),
     known: &FileState,
 ) -> Result<Option<CString>, Refusal> {
-    let compare = |fsp| stamp::on_storage(fsp).ok_or(Refusal::NotOpened)?.compare(known);
+    let (found, moved) = find(conn, root, path, ids)?;
+    found.compare(known).map(|_| moved)
+}
+
+/// Finds the file that a durable handle refers to. Returns its state, and its new path if it was renamed.
+pub(super) fn find(
+    conn: Conn,
+    root: &CStr,
+    path: &CStr,
+    (file, inode): (FileId, u64),
+) -> Result<(Found, Option<CString>), Refusal> {
+    let examine = |fsp| stamp::on_storage(fsp).ok_or(Refusal::NotOpened);
     if root != conn.directory() {
         return Err(Refusal::OtherSharePath);
     }
@@ -316,7 +338,7 @@ pub(super) fn locate(
     };
     let moved = match find(path) {
         Err(Refusal::FileMissing) => moved_file::new_name_of(conn, inode, path),
-        found => return compare(found?).map(|()| None),
+        found => return Ok((examine(found?)?, None)),
     };
     let moved = moved.ok_or(Refusal::FileMissing)?;
     let fsp = find(&moved)?;
@@ -324,7 +346,7 @@ pub(super) fn locate(
     if fsp.name().stat().nlink > 1 {
         return Err(Refusal::FileMissing);
     }
-    compare(fsp).map(|()| Some(moved))
+    Ok((examine(fsp)?, Some(moved)))
 }
 
 /// Decodes the cookie. In a reclaim, also verifies the file before Samba has changed anything.
@@ -340,10 +362,12 @@ unsafe extern "C" fn ndr_pull_vfs_default_durable_cookie(ndr: Opaque, flags: c_i
     if result != 0 {
         return result;
     }
-    let refusal = keeping_errno(|| reclaim.accept(cookie)).err();
+    let accepted = keeping_errno(|| reclaim.accept(cookie));
+    let (refusal, is_in_doubt) = (accepted.err(), accepted == Ok(Comparison::Unknown));
     // SAFETY: the cookie is on the stack of Samba's reconnect function, and is used only during that call.
     let cookie = unsafe { cookie.kept() };
-    PHASE.set(Phase::Opening(Reclaim { cookie: refusal.is_none().then_some(cookie), refusal, ..reclaim }));
+    let cookie = refusal.is_none().then_some(cookie);
+    PHASE.set(Phase::Opening(Reclaim { cookie, refusal, is_in_doubt, ..reclaim }));
     if refusal.is_some() { NDR_INVALID } else { result }
 }
 

@@ -18,15 +18,12 @@ use std::ffi::c_void;
 use shim_protocol::{Database, Reply, Request};
 
 use super::{concern, copy_of};
-use crate::abi::smbd::{self, FileId, ServerId};
+use crate::abi::smbd::{self, BREAK_REQUEST, FileId, ServerId};
 use crate::abi::{databases, keeping_errno, libtdb, version};
 use crate::self_fence::{self, instance};
 use crate::{connection, module};
 
-/// `MSG_SMB_BREAK_REQUEST` (Samba's `messaging.idl`).
-const BREAK_REQUEST: u32 = 0x0306;
-
-/// `MSG_SMBXSRV_SESSION_CLOSE` (the same file).
+/// `MSG_SMBXSRV_SESSION_CLOSE` (Samba's `messaging.idl`).
 const SESSION_CLOSE: u32 = 0x0600;
 
 /// Sends a message to another Samba process. An oplock or lease break for a tracked file is reported to the

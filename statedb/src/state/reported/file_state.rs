@@ -27,7 +27,13 @@ impl FileState {
         Self { is_stale: self.is_stale && open.oplock.caching().has_read_caching(), ..self }
     }
 
+    fn take_announcement(&mut self) {
+        self.is_changing = true;
+        self.examined = None;
+    }
+
     fn take_report(&mut self, report: &FileSynced) {
+        self.examined = None;
         self.synced = report.synced;
         self.is_changing = report.is_changing;
         self.unchanged_until_ns = report.unchanged_until_ns;
@@ -81,15 +87,15 @@ impl State {
             if is_stale || is_told {
                 self.edit_open(id, |open| {
                     let known = open.file_state.get_or_insert_default();
-                    known.is_changing = true;
+                    known.take_announcement();
                     known.is_stale |= is_stale;
                     known.is_dirty |= report.is_dirty && relation == Relation::Own;
                 });
             }
         }
-        self.edit_deleted_file(owner, report.file, |known| match report.opens.is_empty() {
+        self.edit_deleted_file(owner.node, report.file, |known| match report.opens.is_empty() {
             true => known.is_stale |= report.changes_data,
-            false => known.is_changing = true,
+            false => known.take_announcement(),
         });
         Outcome::Updated
     }
@@ -110,7 +116,7 @@ impl State {
             let known = open.description.file_state.unwrap_or_default();
             match relation.outdates(open, report) {
                 true => known.is_stale,
-                false => known.is_changing || !relation.is_told(open, report),
+                false => known.is_unexamined() || !relation.is_told(open, report),
             }
         })
     }
@@ -118,11 +124,11 @@ impl State {
     pub(crate) fn file_synced(&mut self, owner: Owner, report: &FileSynced) -> Outcome {
         for (id, relation) in self.relations(owner, report.file, &report.opens) {
             let Some(open) = self.opens.get(id) else { continue };
-            // A disconnected open that is at rest keeps its state, so that its reclaim notices a change by a
-            // local program even if another process has accepted that change.
+            // A disconnected open that is at rest or examined keeps its state, so that its reclaim notices a
+            // change by a local program even if another process has accepted that change.
             let has_no_reporter = relation != Relation::Unknown
                 && open.connected_through().is_none()
-                && open.description.file_state.is_some_and(|known| known.is_changing);
+                && open.description.file_state.is_some_and(|known| known.is_unexamined());
             if relation == Relation::Own || has_no_reporter {
                 self.edit_open(id, |open| {
                     let known = open.file_state.get_or_insert_default();
@@ -131,7 +137,7 @@ impl State {
                 });
             }
         }
-        self.edit_deleted_file(owner, report.file, |known| known.take_report(report));
+        self.edit_deleted_file(owner.node, report.file, |known| known.take_report(report));
         Outcome::Updated
     }
 

@@ -110,6 +110,7 @@ impl Incarnation {
             self.gate.note_unplaced(&[share].into());
             return Ok(reply_to(&GateDecision::Undecided));
         }
+        self.deletions.examinations.finish_in(&share).await;
         self.context.problems.note_entry(&share);
         super::creates::show_new_names(&self.opens);
         // Retry the share's pending file deletions, but only if the record layout of this Samba version is
@@ -143,6 +144,7 @@ impl Incarnation {
     pub(super) async fn look_up(&self, open: DurableFileId, connection: &SmbdConnection) -> Reply {
         let _waiting = self.context.waiting_clients.begin();
         let is_final = self.until_released(open, connection.pid()).await;
+        self.deletions.examinations.finish_for(open).await;
         let found = self.opens.replica.read(|state| history::opens::found(state.open(open)));
         self.context.history.opens.asked(open, connection.client_address(), found);
         if is_final {

@@ -48,7 +48,7 @@ impl Capture {
         connection: &mut SmbdConnection,
     ) -> Result<Reply, Refused> {
         let opens = &self.opens;
-        let id = local.description.durable_file_id;
+        let (id, file) = (local.description.durable_file_id, local.description.file);
         let record_holders = self.record_holders();
         let is_orphan =
             opens.replica.read(|state| state.open(id).is_some_and(|open| open.holder().is_none()));
@@ -82,6 +82,9 @@ impl Capture {
         if !opens.smbd.topology.may_defer(MinorChange::NewProcess) {
             self.report_later(local, value.to_vec(), None, async {}, in_order);
         }
+        let to_compare =
+            |known| opens.replica.read(|state| state.to_compare(opens.replica.id(), file, Some(id), known));
+        let known = known.map(to_compare);
         Ok(Reply::Claimed { known: Some(file_state::for_smbd(known)), deletes_file, has_marked_file })
     }
 

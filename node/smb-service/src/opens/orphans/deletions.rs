@@ -38,6 +38,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, info, warn};
 
 use super::databases::with_databases;
+use super::examinations::Examinations;
 use crate::CLIENT_POLL_INTERVAL;
 use crate::installation::topology::IfUnmounted;
 use crate::opens::local_opens::LocalOpens;
@@ -66,6 +67,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 pub(crate) struct Deletions {
     opens: Arc<LocalOpens>,
+    pub(crate) examinations: Arc<Examinations>,
     work: Mutex<Work>,
 }
 
@@ -111,7 +113,8 @@ impl Job {
 impl Deletions {
     /// Starts the task that follows the replicated state until the incarnation is over.
     pub(crate) fn start(opens: Arc<LocalOpens>) -> Arc<Self> {
-        let deletions = Arc::new(Self { opens, work: Mutex::default() });
+        let examinations = Examinations::start(Arc::clone(&opens));
+        let deletions = Arc::new(Self { opens, examinations, work: Mutex::default() });
         let this = Arc::clone(&deletions);
         let ended = deletions.opens.proposer.ended().clone();
         tasks::spawn("deletions", async move { ended.run_until_cancelled(this.run()).await });
@@ -212,8 +215,11 @@ impl Deletions {
     }
 
     /// Assigns the next queued deletion to the process `deleter`, and returns its instructions. Returns
-    /// [`Reply::Proceed`] if no deletion is queued.
+    /// [`Reply::Proceed`] if no deletion is queued. Examinations come first.
     pub(crate) async fn next(&self, deleter: u32) -> Reply {
+        if let Some(examination) = self.examinations.next(deleter) {
+            return examination;
+        }
         loop {
             let next = {
                 let mut work = self.work.lock();
@@ -228,9 +234,14 @@ impl Deletions {
             };
             let Some(file) = next else { return Reply::Proceed };
             let opens = &self.opens;
-            let Some(pending) = opens.replica.read(|state| state.delete_pending(file).cloned()) else {
-                continue;
-            };
+            self.examinations.finish_of(file).await;
+            let pending = opens.replica.read(|state| {
+                let mut pending = state.delete_pending(file)?.clone();
+                let to_compare = |known| state.to_compare(opens.replica.id(), file, None, known);
+                pending.file_state = pending.file_state.map(to_compare);
+                Some(pending)
+            });
+            let Some(pending) = pending else { continue };
             if !opens.replica.authenticator().accepts_deletion(file, &pending) {
                 self.discard(file).await;
                 continue;
@@ -310,7 +321,7 @@ impl Deletions {
             }
             Deleted::Missing => debug!(%file, %share, %path, "a file to be deleted no longer exists"),
             Deleted::Changed => {
-                info!(%file, %share, %path, "cancelled the delete-on-close of a lost handle: the file was changed afterwards")
+                info!(%file, %share, %path, "cancelled the delete-on-close of a lost handle: the file may have been changed afterwards")
             }
             Deleted::NotMounted => {
                 error!(%file, %share, %path, "cannot complete the delete-on-close of a lost handle: the share's storage is not mounted here, or has another device number; delete the file by hand");

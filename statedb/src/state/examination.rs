@@ -1,0 +1,182 @@
+//! Brings a file to rest whose process has ended while it was changing the file.
+//!
+//! The times of such a file cannot be compared with its last report. So a surviving server *examines* it,
+//! that is, reads its size and times: when the process is known to be gone, and again when none of its
+//! writes can arrive any more. From then on, the file is at rest.
+//!
+//! A difference between the two examinations may be a late write or a change by another program. The open is
+//! then *in doubt*: it comes back with its locks, but its client loses the right to cache the file, and the
+//! file is never deleted for it. The same happens if nobody could examine the file.
+
+use crate::state::{
+    ClusterVersion, Durability, DurableFileId, FileKey, FileStamp, FileState, NodeId, NodeState, Open,
+    Outcome, State,
+};
+
+/// Which examination of a file is meant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Examination {
+    /// Writes of the file's last process may still arrive.
+    First,
+    /// No such write can arrive any more.
+    Final,
+}
+
+/// What a server has found of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileExamined {
+    /// The file.
+    pub file: FileKey,
+    /// Its size and times.
+    pub stamp: FileStamp,
+    /// Whether the [final](Examination::Final) examination was due before the server read them.
+    pub is_final: bool,
+}
+
+impl FileState {
+    /// Whether the file is being changed, and no examination has limited that.
+    pub(super) fn is_unexamined(&self) -> bool {
+        self.is_changing && self.examined.is_none()
+    }
+
+    fn take_examination(&mut self, stamp: FileStamp, examination: Examination) {
+        if !self.is_changing {
+            return;
+        }
+        let first = *self.examined.get_or_insert(stamp);
+        if examination == Examination::Final {
+            self.is_in_doubt |= first != stamp;
+            (self.examined, self.is_changing) = (Some(stamp), false);
+        }
+    }
+}
+
+impl State {
+    fn examines_files(&self) -> bool {
+        self.settings().is_some_and(|settings| settings.version >= ClusterVersion::V7)
+    }
+
+    fn has_process(&self, open: &Open) -> bool {
+        open.connected_through().is_some_and(|owner| self.is_up(owner))
+    }
+
+    /// Whether the file of `open` counts as being changed, although the open has lost its process. Other
+    /// clients may change the file of a persistent handle, so that file is never examined.
+    #[must_use]
+    pub fn is_left_changing(&self, open: &Open) -> bool {
+        open.description.file_state.is_some_and(|known| known.is_changing)
+            && open.description.durability != Durability::Persistent
+            && !self.has_process(open)
+    }
+
+    /// The opens that are [left changing](Self::is_left_changing) by the incarnations that await a fence.
+    pub fn left_changing_before_fence(&self) -> impl Iterator<Item = &Open> {
+        let opens = self.awaiting_fence().flat_map(|dead| self.opens.some_held_by(dead));
+        opens.filter(|open| self.is_left_changing(open))
+    }
+
+    /// Whether a living process may be changing the file, through another open than `apart_from`. Its report
+    /// will bring the file to rest.
+    fn has_writer(&self, node: NodeId, file: FileKey, apart_from: Option<DurableFileId>) -> bool {
+        self.opens_of_file_at(node, file).any(|open| {
+            Some(open.description.durable_file_id) != apart_from
+                && self.has_process(open)
+                && open.description.file_state.is_some_and(|known| known.is_unexamined())
+        })
+    }
+
+    /// The stage that the file has reached in the storage of `node`, and whether it has been examined at all.
+    fn examination_stage(&self, node: NodeId, file: FileKey) -> Option<(Examination, bool)> {
+        if !self.examines_files() || self.has_writer(node, file, None) {
+            return None;
+        }
+        let left = self.opens_of_file_at(node, file).filter(|open| self.is_left_changing(open));
+        // A process that has lost its client may still be writing, while its node keeps the open.
+        let of_opens = left.map(|open| match open.holder() {
+            Some(holder) if self.may_write(holder) => (Examination::First, open.description.file_state),
+            _ => (Examination::Final, open.description.file_state),
+        });
+        let deletion =
+            self.delete_pending(file).filter(|pending| self.has_current_copy(node, &pending.share));
+        let all = of_opens.chain(deletion.map(|pending| (Examination::Final, pending.file_state)));
+        all.filter_map(|(stage, known)| {
+            Some((stage, known.filter(|known| known.is_changing)?.examined.is_some()))
+        })
+        .reduce(|one, other| (one.0.min(other.0), one.1 && other.1))
+    }
+
+    /// The examination of `file` that `node` should make now, if any.
+    #[must_use]
+    pub fn examination_due(&self, node: NodeId, file: FileKey) -> Option<Examination> {
+        let (stage, is_examined) = self.examination_stage(node, file)?;
+        (stage == Examination::Final || !is_examined).then_some(stage)
+    }
+
+    /// Returns the state with which `node` has to compare `file` before it gives back the open `claimed`, or
+    /// deletes the file. That is `known`, but in doubt if an examination is missing.
+    #[must_use]
+    pub fn to_compare(
+        &self,
+        node: NodeId,
+        file: FileKey,
+        claimed: Option<DurableFileId>,
+        known: FileState,
+    ) -> FileState {
+        let is_missing =
+            self.examines_files() && known.is_unexamined() && !self.has_writer(node, file, claimed);
+        FileState { is_in_doubt: known.is_in_doubt || is_missing, ..known }
+    }
+
+    pub(super) fn files_examined(&mut self, node: NodeId, files: &[FileExamined]) -> Outcome {
+        for &FileExamined { file, stamp, is_final } in files {
+            let Some((stage, _)) = self.examination_stage(node, file) else { continue };
+            let examination = if is_final { stage } else { Examination::First };
+            let left = self.opens_of_file_at(node, file).filter(|open| self.is_left_changing(open));
+            let left = Vec::from_iter(left.map(|open| open.description.durable_file_id));
+            self.edit_file_states(left, |known| known.take_examination(stamp, examination));
+            self.edit_deleted_file(node, file, |known| known.take_examination(stamp, examination));
+        }
+        Outcome::Updated
+    }
+
+    /// Call this before an SMB service of `node` registers. If its site has had none that could examine
+    /// files, any time may have passed. The last report of each file then counts as its first examination.
+    pub(super) fn note_missed_examinations(&mut self, node: NodeId) {
+        let has_service = self.others_at_site_of(node).any(|(_, other)| other.state == NodeState::Up);
+        if !self.examines_files() || has_service || self.is_service_up(node) {
+            return;
+        }
+        let miss = |known: &mut FileState| known.take_examination(known.synced, Examination::First);
+        let left = self.opens().filter(|open| self.is_left_changing(open)).map(|open| &open.description);
+        let left = left.filter(|open| self.has_current_copy(node, &open.share));
+        self.edit_file_states(Vec::from_iter(left.map(|open| open.durable_file_id)), miss);
+        for file in Vec::from_iter(self.deletes.keys().copied()) {
+            self.edit_deleted_file(node, file, miss);
+        }
+    }
+
+    /// Records that the reclaim of an open has found its file in doubt. That also holds for the file's opens
+    /// that have yet to be reclaimed. The open is stale until its client has given up read caching.
+    pub(super) fn doubt_open(&mut self, id: DurableFileId) -> Outcome {
+        let Some(open) = self.opens.get(id) else { return Outcome::Updated };
+        let waiting = self.opens_of_same_file(&open.description).filter(|other| !self.has_process(other));
+        let doubted = Vec::from_iter(waiting.map(|other| other.description.durable_file_id).chain([id]));
+        let (file, holder) = (open.description.file, open.holder());
+        let caches_reads = open.description.oplock.caching().has_read_caching();
+        self.edit_file_states(doubted, |known| known.is_in_doubt = true);
+        self.edit_file_states(vec![id], |known| known.is_stale |= caches_reads);
+        if let Some(holder) = holder {
+            self.edit_deleted_file(holder.node, file, |known| known.is_in_doubt = true);
+        }
+        Outcome::Updated
+    }
+
+    fn edit_file_states(&mut self, opens: Vec<DurableFileId>, edit: impl Fn(&mut FileState)) {
+        for id in opens {
+            self.edit_open(id, |open| open.file_state.iter_mut().for_each(&edit));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
