@@ -525,3 +525,21 @@ impl Changes {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_that_cannot_be_synced_leaves_the_opens_dirty_and_fails_no_request() {
+        let mut machine = Machine::default();
+        machine.requires(Mode::Strict);
+        machine.opens(Marks::default());
+        machine.cannot_sync();
+        machine.responds((), Wait::Clients, true);
+        machine.settles();
+        let dirty = Announcement { changes_data: false, is_dirty: true, is_repeated: false };
+        let actions = Vec::from_iter(std::iter::from_fn(|| machine.next_action()));
+        assert_eq!(actions, [Action::Announce(dirty), Action::Release((), Ok(()))]);
+    }
+}

@@ -1,4 +1,5 @@
-//! No way of responding gets past a sync: an unknown request, a change notification, or `use sendfile`.
+//! No way of responding gets past a sync: an unknown request, a change notification, `use sendfile`, or a
+//! READ in the middle of a write.
 
 use std::pin::pin;
 
@@ -109,5 +110,53 @@ async fn with_sendfile_a_read_shows_no_later_write_that_is_not_synced() {
         read.as_mut().await;
         assert_eq!(read.take_output().unwrap().unwrap(), expected, "{mode:?}");
         fs::remove_file(scene.path("file.hold")).unwrap();
+    }
+}
+
+/// Builds a library with which a write to the file `NAME` begins when `NAME.before` is gone, and returns when
+/// `NAME.after` is gone.
+fn stepwise_writes() -> Preload {
+    let source = r#"
+        #include <stdio.h>
+        #include <sys/syscall.h>
+        long readlink(const char *, char *, long), syscall(long, ...);
+        int access(const char *, int), usleep(int);
+        static void pass(int fd, const char *suffix) {
+            char link[32], path[4096] = "";
+            sprintf(link, "/proc/self/fd/%d", fd);
+            long len = readlink(link, path, sizeof path - 8);
+            if (len > 0 && sprintf(path + len, "%s", suffix)) while (access(path, 0) == 0) usleep(1000);
+        }
+        long pwrite(int fd, const void *data, long len, long offset) {
+            pass(fd, ".before");
+            long written = syscall(SYS_pwrite64, fd, data, len, offset);
+            pass(fd, ".after");
+            return written;
+        }
+        long pwrite64(int, const void *, long, long) __attribute__((alias("pwrite")));"#;
+    Preload::compile(source).unwrap()
+}
+
+/// The first READ syncs the file before the write has reached it.
+#[test(Samba, Long)]
+async fn each_read_during_the_write_of_another_process_waits_for_a_sync() {
+    let (syncs, writes) = (controlled_syncs(SLOW), stepwise_writes());
+    for mode in [Mode::Plain, Mode::Strict] {
+        let scene = Scene::start_with(mode, pair().with_preload(&syncs).with_preload(&writes)).await;
+        make_file(&scene.path("file"), OLD);
+        let reader = scene.client().await.tree.create(CreateRequest::new("file")).await.unwrap();
+        let writer = scene.client().await.tree.create(CreateRequest::new("file")).await.unwrap();
+        let [before, after, hold] = ["file.before", "file.after", "file.hold"].map(|name| scene.path(name));
+        [&before, &after].into_iter().for_each(|file| fs::write(file, "").unwrap());
+        let mut write = pin!(writer.write(0, NEW));
+        assert_silent("the WRITE", &mut write).await;
+        assert_eq!(reader.read(0, 100).await.unwrap(), OLD);
+
+        fs::rename(before, &hold).unwrap();
+        wait::until!(fs::read(scene.path("file")).unwrap() == NEW, "the write");
+        assert_eq!(is_answered(reader.read(0, 100)).await, mode == Mode::Plain, "{mode:?}");
+
+        [after, hold].into_iter().for_each(|file| fs::remove_file(file).unwrap());
+        write.await.unwrap();
     }
 }

@@ -275,7 +275,7 @@ impl Changing {
 
     fn begin_for(audience: Audience, conn: Conn, file: FileId, change: Change) -> Self {
         let changing = Self { file, change };
-        changing.note_unsynced();
+        unsynced::begin(file, changing.part());
         let mode = mode_of(tree_connect::protection(conn));
         files::all(|files| files.entry(file).or_default().machine.requires(mode));
         feed(file, |machine| machine.change_begins(change, audience));
@@ -301,17 +301,18 @@ impl Changing {
 
     fn finish(self) {
         let ended = ManuallyDrop::new(self);
-        ended.note_unsynced();
+        unsynced::end(ended.file, ended.part());
         feed(ended.file, |machine| machine.change_ends(ended.change));
     }
 
-    fn note_unsynced(&self) {
-        unsynced::note(self.file, if self.change == Change::Incidental { Part::Times } else { Part::Inode });
+    fn part(&self) -> Part {
+        if self.change == Change::Incidental { Part::Times } else { Part::Inode }
     }
 }
 
 impl Drop for Changing {
     fn drop(&mut self) {
+        unsynced::end(self.file, self.part());
         files::with(self.file, |known| {
             known.machine.never_rests();
             known.machine.change_ends(self.change);

@@ -9,6 +9,9 @@
 //! holds a tag that identifies a file, and the time of that file's last change. If two files collide in a
 //! slot, the slot matches every file that hashes to it, until the slot expires. So a file may wrongly count
 //! as unsynced, which costs one unnecessary sync.
+//!
+//! A second table counts the changes that are in flight. Such a change can reach the file after any sync has
+//! begun, so no sync clears its slot. If a process dies during a change, its count stays, and costs syncs.
 
 use std::ptr;
 use std::sync::OnceLock;
@@ -35,6 +38,9 @@ const ALL_FILES: u64 = 1;
 
 static TABLE: OnceLock<&[AtomicU64]> = OnceLock::new();
 
+/// For each slot of [`TABLE`], the number of changes that have begun and not ended.
+static IN_FLIGHT: OnceLock<&[AtomicU64]> = OnceLock::new();
+
 /// The part of a file or directory that has changed.
 #[derive(Clone, Copy)]
 pub(super) enum Part {
@@ -54,8 +60,8 @@ pub(super) enum Part {
 #[derive(Clone, Copy)]
 pub(super) struct Changes {
     slot: Option<&'static AtomicU64>,
-    /// The value of `slot` at the time of the snapshot. `None` if several files had collided in the slot, or
-    /// if there is no table.
+    /// The value of `slot` at the time of the snapshot. `None` if several files had collided in the slot, if
+    /// a change was in flight, or if there is no table.
     value: Option<u64>,
 }
 
@@ -66,9 +72,10 @@ pub(super) fn start() {
     let flags = libc::MAP_SHARED | libc::MAP_ANONYMOUS;
     // SAFETY: the mapping is new, filled with zeros, and never unmapped.
     unsafe {
-        let address = libc::mmap(ptr::null_mut(), SLOTS * size_of::<u64>(), access, flags, -1, 0);
+        let address = libc::mmap(ptr::null_mut(), 2 * SLOTS * size_of::<u64>(), access, flags, -1, 0);
         if address != libc::MAP_FAILED {
-            let _ = TABLE.set(std::slice::from_raw_parts(address.cast(), SLOTS));
+            let (table, in_flight) = std::slice::from_raw_parts(address.cast(), 2 * SLOTS).split_at(SLOTS);
+            let _ = (TABLE.set(table), IN_FLIGHT.set(in_flight));
         }
     }
 }
@@ -86,6 +93,26 @@ pub(super) fn note(file: FileId, part: Part) {
     });
 }
 
+/// Like [`note`], for a change that lasts until [`end`] is called.
+pub(super) fn begin(file: FileId, part: Part) {
+    in_flight(file, part).into_iter().for_each(|count| _ = count.fetch_add(1, Ordering::SeqCst));
+    note(file, part);
+}
+
+/// Notes the end of a change that [`begin`] has noted.
+pub(super) fn end(file: FileId, part: Part) {
+    note(file, part);
+    in_flight(file, part).into_iter().for_each(|count| _ = count.fetch_sub(1, Ordering::SeqCst));
+}
+
+fn in_flight(file: FileId, part: Part) -> Option<&'static AtomicU64> {
+    IN_FLIGHT.get()?.get(place_of(file, part).0)
+}
+
+fn is_in_flight(file: FileId, part: Part) -> bool {
+    in_flight(file, part).is_some_and(|count| count.load(Ordering::SeqCst) > 0)
+}
+
 /// Returns a snapshot of the changes to this `part` of `file` that may still be unsynced. Returns `None` if
 /// there are no such changes.
 pub(super) fn changes(file: FileId, part: Part) -> Option<Changes> {
@@ -93,7 +120,7 @@ pub(super) fn changes(file: FileId, part: Part) -> Option<Changes> {
     let value = slot.load(Ordering::SeqCst);
     let is_own = tag_in(value) == tag;
     (is_current(value) && (is_own || tag_in(value) == ALL_FILES))
-        .then_some(Changes { slot: Some(slot), value: is_own.then_some(value) })
+        .then(|| Changes { slot: Some(slot), value: (is_own && !is_in_flight(file, part)).then_some(value) })
 }
 
 /// Whether a client may have made a change to `file` that is not synced.
@@ -101,11 +128,13 @@ pub(super) fn has_client_changes(file: FileId) -> bool {
     entries(file).iter().any(Option::is_some)
 }
 
-/// For the parts that clients change, a value that differs after each change, or `None` if the part is
-/// synced.
+/// For the parts that clients change, a value that differs after each change, and all the time during one. It
+/// is `None` if the part is synced.
 pub(super) fn entries(file: FileId) -> [Option<u64>; 2] {
-    let entry = |changes: Changes| changes.slot.map_or_else(now_ns, |slot| slot.load(Ordering::SeqCst));
-    [Part::Inode, Part::Entry].map(|part| changes(file, part).map(entry))
+    [Part::Inode, Part::Entry].map(|part| match changes(file, part)?.slot {
+        Some(slot) if !is_in_flight(file, part) => Some(slot.load(Ordering::SeqCst)),
+        _ => Some(now_ns()),
+    })
 }
 
 impl Changes {
@@ -119,9 +148,15 @@ impl Changes {
 }
 
 fn slot_of(file: FileId, part: Part) -> Option<(&'static AtomicU64, u64)> {
+    let (index, tag) = place_of(file, part);
+    Some((TABLE.get()?.get(index)?, tag))
+}
+
+/// The index of a part in the tables, and its tag.
+fn place_of(file: FileId, part: Part) -> (usize, u64) {
     let hash = key_hash(&FileId { extension: file.extension ^ part as u64, ..file }.key());
     let tag = tag_in(hash >> (u64::BITS - TAG_BITS)).max(ALL_FILES + 1);
-    Some((TABLE.get()?.get((hash ^ (hash >> 32)) as usize % SLOTS)?, tag))
+    ((hash ^ (hash >> 32)) as usize % SLOTS, tag)
 }
 
 fn tag_in(value: u64) -> u64 {
