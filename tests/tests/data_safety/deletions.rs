@@ -79,6 +79,29 @@ async fn a_pending_deletion_never_hits_a_file_that_was_saved_afterwards() {
     }
 }
 
+/// Samba reads a file's attributes between the lookup and the open, and the preloaded library then deletes
+/// the file, as a deleter may.
+#[test(Samba, Long)]
+async fn a_client_cannot_save_into_a_file_that_is_deleted_during_its_create() {
+    let source = r#"
+        #include <string.h>
+        #include <sys/syscall.h>
+        #include <unistd.h>
+        long getxattr(const char *link, const char *name, void *value, long len) {
+            char path[4096] = "";
+            if (readlink(link, path, sizeof path - 1) > 0 && strstr(path, "/deleted")) unlink(path);
+            return syscall(SYS_getxattr, link, name, value, len);
+        }"#;
+    let deletes = Preload::compile(source).unwrap();
+    for (mode, expected) in [(Mode::Plain, None), (Mode::Strict, Some(NtStatus::DELETE_PENDING))] {
+        let scene = Scene::start_with(mode, pair().with_preload(&deletes)).await;
+        make_file(&scene.path("deleted"), OLD);
+        let saved = save(&scene.client().await, "deleted").await;
+        assert!(!scene.path("deleted").exists(), "{mode:?}");
+        assert_eq!(saved.err().and_then(|error| error.status()), expected, "{mode:?}");
+    }
+}
+
 /// Before any client has reconnected, a program on the server saves two files whose deletion is pending. It
 /// overwrites the first in place, so that file keeps its inode. It replaces the second by a rename.
 #[test(Samba, Long)]

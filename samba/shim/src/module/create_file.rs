@@ -335,7 +335,7 @@ pub(super) unsafe extern "C" fn openat(
 ) -> c_int {
     if how.flags & libc::O_ACCMODE != libc::O_RDONLY
         && IS_OPENING.get()
-        && let Err(status) = deletion::check_open(fsp.conn(), fsp.base().unwrap_or(fsp).name(), true)
+        && let Err(status) = deletion::check_write(fsp)
         && fsp.base().is_none()
     {
         // It is too late to cancel. A deleter cannot see this open yet, and may unlink the file under it. The

@@ -117,6 +117,16 @@ pub(super) fn check_open(conn: Conn, name: Name, may_write: bool) -> Result<(), 
     }
 }
 
+/// Like [`check_open`], when Samba is about to open a handle for writing. Also fails if the file has been
+/// deleted since Samba looked it up. Samba would open it through `/proc`, and lose the client's data.
+pub(super) fn check_write(fsp: Fsp) -> Result<(), Status> {
+    check_open(fsp.conn(), fsp.base().unwrap_or(fsp).name(), true)?;
+    match fsp.kernel_stat() {
+        Some(stat) if stat.st_nlink == 0 => Err(status::DELETE_PENDING),
+        _ => Ok(()),
+    }
+}
+
 /// Schedules the main process's next check for whether the sidecar wants a deleter.
 pub(super) fn start() {
     if let Some(events) = Events::main() {
