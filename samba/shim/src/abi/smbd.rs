@@ -663,6 +663,12 @@ impl<'a> Fsp<'a> {
         unsafe { fh_get_position_information(self.get(|fsp| fsp.fd_handle)) }
     }
 
+    /// The number by which the share modes and break messages know the handle within its process.
+    pub(crate) fn share_file_id(self) -> u64 {
+        // SAFETY: every open file has an `fd_handle`.
+        unsafe { fh_get_gen_id(self.get(|fsp| fsp.fd_handle)) }
+    }
+
     pub(crate) fn has(self, flag: Flag) -> bool {
         let (byte, bit) = flag.place();
         self.get(|fsp| fsp.flags[byte] & bit != 0)
@@ -708,6 +714,9 @@ pub(crate) enum Close {
     Normal = 0,
 }
 
+/// `MSG_SMB_BREAK_REQUEST` (Samba's `messaging.idl`).
+pub(crate) const BREAK_REQUEST: u32 = 0x0306;
+
 /// `struct server_id`, which identifies a process.
 #[repr(C)]
 #[derive(Clone, Copy)]
@@ -750,6 +759,7 @@ real! {
     fn writev(descriptor: c_int, parts: *const libc::iovec, count: c_int) -> isize;
     fn smb2_request_set_async_internal(request: Opaque, is_internal: bool) -> ();
     fn lp_vfs_objects(share: c_int) -> *const *const c_char;
+    fn lp__use_sendfile(share: c_int) -> bool;
     fn lp_const_servicename(share: c_int) -> *const c_char;
     fn lp_autoloaded(share: c_int) -> bool;
     fn lp_durable_handles(share: c_int) -> bool;
@@ -774,6 +784,9 @@ real! {
     ) -> Status;
     fn vfs_file_id_from_sbuf(conn: Conn, stat: &Stat) -> FileId;
     fn fh_get_position_information(fd_handle: Opaque) -> u64;
+    fn fh_get_gen_id(fd_handle: Opaque) -> u64;
+    fn set_delete_on_close(fsp: Fsp, deletes: bool, token: Opaque, unix_token: Opaque) -> bool;
+    fn messaging_server_id(messaging: Opaque) -> ServerId;
     fn fsp_get_pathref_fd(fsp: Fsp) -> c_int;
     fn fsp_set_fd(fsp: Fsp, fd: c_int) -> ();
     fn create_internal_fsp(conn: Conn, name: Name, fsp: &mut Option<Fsp>) -> Status;

@@ -47,6 +47,8 @@ pub(super) struct Effects {
     pub(super) changed: Vec<FileId>,
     /// The files whose changes this or any later response could reveal.
     pub(super) revealed: Vec<FileId>,
+    /// The files of asynchronous writes that have ended. These may belong to any request in progress.
+    pub(super) written: Vec<FileId>,
     /// The response, if it already waits for a file.
     pub(super) response: Option<Rc<Response>>,
 }
@@ -60,6 +62,21 @@ thread_local! {
 
 pub(super) fn effects<R>(action: impl FnOnce(&mut Effects) -> R) -> R {
     EFFECTS.with(|effects| action(&mut effects.borrow_mut()))
+}
+
+/// Whether a file has been changed or revealed, and no response has been made to wait for it. This may be
+/// called from any thread, and at any time.
+pub(super) fn has_effects() -> bool {
+    let has_any = |Effects { changed, revealed, written, response }: &Effects| {
+        [changed, revealed, written].iter().any(|files| !files.is_empty())
+            || response.as_ref().is_some_and(Response::waits)
+    };
+    EFFECTS.with(|effects| effects.try_borrow().is_ok_and(|effects| has_any(&effects)))
+}
+
+/// Notes that a response waits for the asynchronous writes of `file` that have ended.
+pub(super) fn awaits_writes(file: FileId) {
+    effects(|effects| effects.written.retain(|written| *written != file));
 }
 
 fn running<R>(action: impl FnOnce(&mut Vec<(FileId, Running)>) -> R) -> R {
@@ -131,6 +148,7 @@ pub(super) fn protect(fsp: Fsp, id: u32, share: Protected, has_created: bool) ->
         born_ns: fsp.birth_time_ns().unwrap_or(0),
         is_dirty: marks.is_dirty,
         root_device: share.root_device,
+        ..FileState::default()
     };
     add_open(fsp, id, &state, marks);
     Some(state)
@@ -138,8 +156,13 @@ pub(super) fn protect(fsp: Fsp, id: u32, share: Protected, has_created: bool) ->
 
 /// Like [`protect`], for a reclaimed open. `known` is the file state that the cluster has recorded.
 pub(super) fn protect_reclaimed(fsp: Fsp, id: u32, share: Protected, known: &FileState) {
-    prepare_open(fsp, share);
-    add_open(fsp, id, known, Marks { is_changing: known.is_changing, ..Marks::default() });
+    let file = prepare_open(fsp, share);
+    // Each change of an examined file needs an announcement, because that makes the examination void.
+    let is_changing = known.is_changing && known.examined.is_none();
+    add_open(fsp, id, known, Marks { is_changing, ..Marks::default() });
+    if known.examined.is_some() {
+        feed(file, |machine| machine.may_be_unsynced());
+    }
 }
 
 /// Makes this process responsible for the changes that any process has left unsynced in the file of a durable
@@ -252,7 +275,7 @@ impl Changing {
 
     fn begin_for(audience: Audience, conn: Conn, file: FileId, change: Change) -> Self {
         let changing = Self { file, change };
-        changing.note_unsynced();
+        unsynced::begin(file, changing.part());
         let mode = mode_of(tree_connect::protection(conn));
         files::all(|files| files.entry(file).or_default().machine.requires(mode));
         feed(file, |machine| machine.change_begins(change, audience));
@@ -264,23 +287,32 @@ impl Changing {
         if self.change != Change::Incidental {
             acknowledge(self.file);
         }
-        self.end_async();
+        self.finish();
     }
 
-    /// Ends an asynchronous write. Its response waits for the file of its handle anyway.
+    /// Ends an asynchronous write. All output waits for it, unless its own response does.
     pub(super) fn end_async(self) {
+        if is_strict(self.file) {
+            awaits_writes(self.file);
+            effects(|effects| effects.written.push(self.file));
+        }
+        self.finish();
+    }
+
+    fn finish(self) {
         let ended = ManuallyDrop::new(self);
-        ended.note_unsynced();
+        unsynced::end(ended.file, ended.part());
         feed(ended.file, |machine| machine.change_ends(ended.change));
     }
 
-    fn note_unsynced(&self) {
-        unsynced::note(self.file, if self.change == Change::Incidental { Part::Times } else { Part::Inode });
+    fn part(&self) -> Part {
+        if self.change == Change::Incidental { Part::Times } else { Part::Inode }
     }
 }
 
 impl Drop for Changing {
     fn drop(&mut self) {
+        unsynced::end(self.file, self.part());
         files::with(self.file, |known| {
             known.machine.never_rests();
             known.machine.change_ends(self.change);
