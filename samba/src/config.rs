@@ -1,8 +1,8 @@
 //! Checks with Samba's own `testparm` whether an `smb.conf` allows durable handles.
 //!
-//! If a share uses kernel or POSIX locking, smbd silently grants no durable handles on it. This module does
-//! not parse `smb.conf` itself, because testparm already resolves includes, defaults and the share options in
-//! `[global]`.
+//! If a share uses kernel oplocks or share modes, smbd silently grants no durable handles on it. This module
+//! does not parse `smb.conf` itself, because testparm already resolves includes, defaults and the share
+//! options in `[global]`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -22,12 +22,17 @@ const QUICK_TIMEOUT: Duration = Duration::from_secs(10);
 const TESTPARM_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The options that a share needs for durable handles.
-const NEEDED: [(&str, bool); 4] = [
-    ("kernel oplocks", false),
-    ("kernel share modes", false),
-    (POSIX_LOCKING, false),
-    ("durable handles", true),
+const NEEDED: [(&str, bool); 1] = [("durable handles", true)];
+
+/// The options with which Samba protects a file against other programs, and then grants no durable handle.
+/// Both are off by default. Each comes with what an administrator gives up by turning it off.
+const KERNEL_PROTECTIONS: [(&str, &str); 2] = [
+    ("kernel oplocks", "local programs and NFS clients no longer make SMB clients write back their caches"),
+    ("kernel share modes", "the file system no longer enforces the share modes of SMB clients"),
 ];
+
+/// Without this option, Samba silently treats a continuously available share as an ordinary one.
+const NEEDED_FOR_PERSISTENT_HANDLES: [(&str, bool); 1] = [("posix locking", false)];
 
 /// The options that a share needs to grant oplocks and leases. An open is durable only if it has an oplock or
 /// a lease.
@@ -80,10 +85,6 @@ const HOST_MSDFS: &str = "host msdfs";
 
 /// With this option, smbd does not listen on addresses that are added after its start.
 const BIND_INTERFACES_ONLY: &str = "bind interfaces only";
-
-/// If this option is enabled, smbd still grants durable handles, but a handle that holds byte-range locks
-/// does not survive a disconnect.
-const POSIX_LOCKING: &str = "posix locking";
 
 /// The option that decides whether changes made through durable opens are synced before they are
 /// acknowledged. Its value is `strict` (the default) or [`RELAXED`].
@@ -677,8 +678,14 @@ impl TestparmOutput {
     }
 
     fn wrong_options(&self, section: &str) -> impl Iterator<Item = Problem> {
-        let needed = if self.is_for_time_machine(section) { &[][..] } else { &NEEDED };
-        self.wrong_among(section, needed)
+        let (needed, protections): (&[_], &[_]) =
+            if self.is_for_time_machine(section) { (&[], &[]) } else { (&NEEDED, &KERNEL_PROTECTIONS) };
+        let protections = protections.iter().filter(move |(option, _)| self.is_set(section, option));
+        let problem = |&(option, cost)| Problem::KernelProtection { share: section.to_owned(), option, cost };
+        let is_persistent = self.is_set(section, "continuous availability");
+        let for_persistence: &[_] = if is_persistent { &NEEDED_FOR_PERSISTENT_HANDLES } else { &[] };
+        let wrong = self.wrong_among(section, needed).chain(self.wrong_among(section, for_persistence));
+        protections.map(problem).chain(wrong)
     }
 
     fn wrong_dfs_options(&self, section: &str) -> impl Iterator<Item = Problem> {
@@ -748,6 +755,18 @@ pub enum Problem {
         /// The value that the option must have.
         needed: bool,
     },
+    /// The administrator has chosen a protection against other programs that rules out durable handles.
+    #[error(
+        "[{share}] has \"{option} = Yes\", with which Samba grants no durable handle; without it, {cost}"
+    )]
+    KernelProtection {
+        /// The share's section.
+        share: String,
+        /// The name of the option.
+        option: &'static str,
+        /// What happens without the option.
+        cost: &'static str,
+    },
     /// An option disables oplocks and leases, so no open can be durable.
     #[error("[{share}] has \"{option} = {found}\", with which no handle is durable; remove the option")]
     NoOplocks {
@@ -790,7 +809,7 @@ mod tests {
 \tkernel share modes = No
 \tlock directory = /run/samba
 \tpath =\x20
-\tposix locking = No
+\tposix locking = Yes
 
 [data]
 \tpath = /srv/a = b
@@ -799,7 +818,7 @@ mod tests {
 \tbrowseable = No
 
 [scratch]
-\tposix locking = Yes
+\tdurable handles = No
 \tpath = /srv/scratch
 ";
 
@@ -812,7 +831,15 @@ mod tests {
         assert!(dump.is_set(GLOBAL, "clustering"));
         assert_eq!(dump.wrong_options("data").count(), 0);
         let wrong: Vec<_> = dump.wrong_options("scratch").map(|problem| problem.to_string()).collect();
-        assert_eq!(wrong, ["[scratch] has \"posix locking = Yes\"; set \"posix locking = no\""]);
+        assert_eq!(wrong, ["[scratch] has \"durable handles = No\"; set \"durable handles = yes\""]);
+    }
+
+    #[test]
+    fn only_a_continuously_available_share_must_do_without_posix_locking() {
+        let dump = TestparmOutput::parse(&format!("{PRINTED}[always]\ncontinuous availability = Yes\n"));
+        let wrong = |share| Vec::from_iter(dump.wrong_options(share).map(|problem| problem.to_string()));
+        assert_eq!(wrong("data"), [""; 0]);
+        assert_eq!(wrong("always"), ["[always] has \"posix locking = Yes\"; set \"posix locking = no\""]);
     }
 
     #[test]

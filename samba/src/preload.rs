@@ -14,10 +14,11 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The functions of Samba that the shim interposes. Samba calls each of them across libraries, so the dynamic
 /// loader resolves the call.
-const REPLACED: [&str; 9] = [
+const REPLACED: [&str; 10] = [
     "_tevent_req_done",
     "_tevent_req_nterror",
     "lp_durable_handles",
+    "lp_posix_locking",
     "lp_vfs_objects",
     "map_nt_error_from_tdb",
     "messaging_send",

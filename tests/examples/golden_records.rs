@@ -85,7 +85,8 @@ impl Scene {
             ("LD_PRELOAD".to_owned(), shim.display().to_string()),
             (shim_protocol::RUN_DIR_ENV.to_owned(), run_directory.display().to_string()),
         ];
-        let smbd = site.smbd("node", SmbdOptions { env, ..SmbdOptions::default() })?;
+        let smbd =
+            site.smbd("node", SmbdOptions { env, ..SmbdOptions::default().without_posix_locking() })?;
         let status = Command::new(net)
             .args(["setlocalsid", MACHINE_SID, "--configfile"])
             .arg(smbd.config_file())

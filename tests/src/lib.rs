@@ -11,6 +11,7 @@ pub mod ctdb;
 pub mod failover_demo;
 mod files;
 pub mod linux;
+pub mod local_program;
 mod log_pipe;
 pub mod machines;
 pub mod many_clients;

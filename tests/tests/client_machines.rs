@@ -77,7 +77,7 @@ async fn all_users_of_a_machine_have_their_opens_back() {
 #[test(EverySamba, Root)]
 async fn without_holdfast_all_users_of_a_machine_reclaim_their_opens_after_a_lost_connection() {
     let site = SambaSite::with_users(samba(), 2).unwrap();
-    let mut smbd = site.smbd("alone", options()).unwrap();
+    let mut smbd = site.smbd("alone", options().without_posix_locking()).unwrap();
     smbd.start().await.unwrap();
     let mut users = come(&site, &smbd).await;
     lose_connections(&mut users, &smbd).await;

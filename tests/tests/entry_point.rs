@@ -46,8 +46,6 @@ const PREPARE: &str = r"mkdir /run/tried && exit 1
 const GLOBAL: &str = "[global]
     netbios name = FILES
     clustering = yes
-    kernel share modes = no
-    posix locking = no
     load printers = no
     disable spoolss = yes";
 
@@ -333,6 +331,6 @@ fn the_lines_that_smb_conf_lacks_are_named() {
         replace_in(&site.path("smb.conf"), GLOBAL, "[global]");
         let one = site.start_with("one", |_, command| _ = command.env_remove("HOLDFAST_PREPARE"));
         let log = one.ended(false).await;
-        assert!(log.contains("clustering = yes") && log.contains("posix locking = no"), "{log}");
+        assert!(log.contains("clustering = yes"), "{log}");
     });
 }

@@ -41,12 +41,7 @@ fn three_commands_lead_from_plain_samba_to_a_green_status_with_a_public_address(
 
         assert!(machines[0].run("! holdfast init 2>&1").contains("Give --storage"));
         let refusal = machines[0].run("! holdfast init --storage self-fencing 2>&1");
-        for expected in [
-            "is active-passive",
-            "posix locking = no",
-            "byte-range locks",
-            "--restart-samba --write-smb-conf",
-        ] {
+        for expected in ["is active-passive", "clustering = yes", "--restart-samba --write-smb-conf"] {
             assert!(refusal.contains(expected), "{refusal}");
         }
         machines[0].run("test ! -e /etc/holdfast/holdfast.toml && ! grep clustering /etc/samba/smb.conf");
@@ -136,7 +131,7 @@ fn a_pair_keeps_its_accounts_when_holdfast_is_switched_off() {
         }
         assert_plain_samba_serves(&machines, credentials).await;
         let said = machines[1].run("dpkg --purge holdfast 2>&1");
-        assert!(said.contains("posix locking = no") && said.contains("/var/backups/holdfast."), "{said}");
+        assert!(said.contains("# For Holdfast:") && said.contains("/var/backups/holdfast."), "{said}");
 
         // Nothing that is left hinders a new cluster, and its options can be corrected.
         machines[1].run("dpkg --install *.deb");

@@ -7,7 +7,8 @@ use harness::machines::Machine;
 use crate::data_safety::held_responses::{SLOW, controlled_syncs};
 use crate::prelude::*;
 
-async fn sqlite_through(
+async fn run_through(
+    programs: &[Program],
     faults: &[Fault],
     cluster: ClusterOptions,
     kernel: Kernel,
@@ -18,7 +19,7 @@ async fn sqlite_through(
         cluster,
         kernel,
         mount_options: mount_options.to_owned(),
-        programs: vec![Program::Sqlite],
+        programs: programs.to_vec(),
         faults: faults.to_vec(),
         evidence: evidence.path().to_owned(),
     };
@@ -29,7 +30,9 @@ async fn sqlite_through(
 fn with_the_documented_options_sqlite_and_an_idle_client_go_on_after_a_power_cut() {
     assert!(fs::read_to_string("../docs/operating/clients.md").unwrap().contains(MOUNT_OPTIONS));
     in_network(async {
-        let report = sqlite_through(&[Fault::PowerCut], separate(), Kernel::Current, MOUNT_OPTIONS).await;
+        let report =
+            run_through(&[Program::Sqlite], &[Fault::PowerCut], separate(), Kernel::Current, MOUNT_OPTIONS)
+                .await;
         assert!(report.all_kept() && report.granted_reclaims() >= 3, "{report}");
     });
 }
@@ -37,31 +40,59 @@ fn with_the_documented_options_sqlite_and_an_idle_client_go_on_after_a_power_cut
 #[test(EverySamba, Ext4, Linux("old"), Manual)]
 fn an_idle_client_with_an_old_kernel_keeps_its_lock_in_a_death_and_in_a_drain() {
     in_network(async {
-        let report =
-            sqlite_through(&[Fault::Death, Fault::Drain], all_active(), Kernel::Old, MOUNT_OPTIONS).await;
+        let faults = [Fault::Death, Fault::Drain];
+        let report = run_through(&[Program::Sqlite], &faults, all_active(), Kernel::Old, MOUNT_OPTIONS).await;
         assert!(report.all_kept(), "{report}");
     });
 }
 
+fn default_mount_keeps_its_lock_and_a_true_cache(kernel: Kernel) {
+    in_network(async {
+        let report =
+            run_through(&[], &[Fault::Pause, Fault::Drain, Fault::Death], separate(), kernel, "").await;
+        assert!(report.all_kept() && report.granted_reclaims() >= 6, "{report}");
+    });
+}
+
+#[test(EverySamba, Ext4, Linux("old"), Long)]
+fn a_default_mount_of_an_old_kernel_keeps_its_lock_in_a_pause_a_drain_and_a_death() {
+    default_mount_keeps_its_lock_and_a_true_cache(Kernel::Old);
+}
+
+#[test(EverySamba, Ext4, Linux("current"), Long)]
+fn a_default_mount_of_a_current_kernel_keeps_its_lock_in_a_pause_a_drain_and_a_death() {
+    default_mount_keeps_its_lock_and_a_true_cache(Kernel::Current);
+}
+
+#[test(Samba, Long)]
+async fn other_clients_are_told_the_same_capabilities_of_a_share_as_by_plain_samba() {
+    let mut told = Vec::new();
+    for options in separate().plain_and_protected() {
+        let cluster = Cluster::start(options).await.unwrap();
+        told.push(new_client(&cluster, 0).await.2.capabilities());
+    }
+    assert_eq!(told[0], told[1]);
+}
+
 #[test(Samba, Ctdb, Ext4, Linux("current"), Manual)]
-fn with_ctdb_or_without_the_option_an_idle_client_loses_its_lock_and_keeps_a_stale_cache() {
-    for cluster in [with_ctdb().unprotected(), separate()] {
+fn with_ctdb_or_with_nopersistenthandles_an_idle_client_loses_its_lock_and_keeps_a_stale_cache() {
+    for (cluster, mount_options) in [(with_ctdb().unprotected(), ""), (separate(), "nopersistenthandles")] {
         in_network(async {
-            let report = sqlite_through(&[Fault::Drain], cluster, Kernel::Current, "retrans=12").await;
+            let report = run_through(&[], &[Fault::Drain], cluster, Kernel::Current, mount_options).await;
             assert_eq!(report.silent_losses.len(), 2, "{report}");
         });
     }
 }
 
-/// The Linux client keeps a file's handle cached for a while after a program has closed the file. Without the
-/// mount option `persistenthandles`, it abandons these cached handles at a reconnect, and does not tell the
+/// The Linux client keeps a file's handle cached for a while after a program has closed the file. With the
+/// mount option `nopersistenthandles`, it abandons these cached handles at a reconnect, and does not tell the
 /// server.
 #[test(EverySamba, Ext4, Linux("old"))]
 fn files_that_were_saved_before_a_death_can_be_renamed_and_opened_and_none_counts_as_lost() {
     in_network(async {
         let mut service = Service::start(separate()).await.unwrap();
         let mut guest = Guest::boot(Kernel::Old).await.unwrap();
-        let mount = service.mount(&mut guest, "closetimeo=30").await.unwrap().path;
+        let mount = service.mount(&mut guest, "nopersistenthandles,closetimeo=30").await.unwrap().path;
         guest
             .sh(&format!("cd {mount}; mkdir before; echo one >saved; echo two >before/saved"))
             .await

@@ -10,9 +10,6 @@ data:
     clustering = yes
     ctdbd socket = /run/holdfast/ctdbd.socket
     durable handles = yes
-    posix locking = no
-    kernel oplocks = no
-    kernel share modes = no
     # With multichannel, Samba would announce the pods' internal addresses, which clients cannot reach.
     server multi channel support = no
     # Only a process with CAP_SYS_ADMIN could write the usual attribute of the module acl_xattr.

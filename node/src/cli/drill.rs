@@ -182,7 +182,7 @@ impl Drill<'_> {
             if is_over || changed_at.elapsed() >= CLIENTS_TIMEOUT {
                 if !is_over {
                     eprintln!(
-                        "Some clients have not returned. Linux needs the mount option persistenthandles."
+                        "Some clients have not returned. An idle Linux mount returns only with SMB 3.1.1."
                     );
                 }
                 self.is_clean &= is_over && has_only_lost_files_of_scripts(&moved);

@@ -31,7 +31,7 @@ fn site(shares: &str) -> Site {
 
 /// Like [`site`], with one share whose options allow durable handles.
 fn sound_site() -> Site {
-    let site = site("[data]\nkernel oplocks = no\nkernel share modes = no\nposix locking = no\n");
+    let site = site("[data]\n");
     let smb_conf = site.path("smb.conf");
     let text = fs::read_to_string(&smb_conf).expect("it is there");
     fs::write(&smb_conf, format!("{text}path = {}\n", site.path("").display())).expect("it is ours");
@@ -94,8 +94,7 @@ fn all_problems_are_reported_with_advice() {
     assert_says(&findings(&report, "shim").concat(), &["problem", "no-shim.so", "--shim"]);
     assert_says(
         &findings(&report, "smb.conf").concat(),
-        // `posix locking` is reported too, because it defaults to yes.
-        &["kernel oplocks = Yes", "posix locking = Yes", "durable handles = No", "unprotected_shares"],
+        &["kernel oplocks = Yes", "durable handles = No", "unprotected_shares"],
     );
     assert_says(&findings(&report, "topology").concat(), &["no-ctdbd", "start ctdbd"]);
 }

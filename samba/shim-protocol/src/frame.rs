@@ -326,6 +326,11 @@ pub enum Request {
         /// The open that the client has asked for.
         open: u32,
     },
+    /// Reports that a reclaim is still waiting for its byte-range locks in the kernel.
+    ReclaimWaits {
+        /// The open that this process has claimed.
+        open: u32,
+    },
     /// Reports that `smbd` has refused a CREATE, possibly because the record in `leases.tdb` has an outdated
     /// name for the file. The process holds no chain lock when it sends this request. The reply
     /// [`Reply::Retry`] means that the sidecar has updated the name.
@@ -721,6 +726,7 @@ messages!(Request {
     0x31 => EnterShare { tree_id, directory, device, follows_wide_links },
     0x32 => LeaveShare { tree_id },
     0x33 => Relaxed { tree_id },
+    0x6E => ReclaimWaits { open },
 });
 
 messages!(Reply {

@@ -6,7 +6,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `negotiate` | the capability with which Linux reclaims its handles at once |
+//! | `negotiate` | the capabilities with which Linux reclaims its handles at once |
 //! | `interfaces` | the addresses that a multichannel client is offered |
 //! | `previous_session` | a session setup that waits for a process that has been killed |
 //! | `tree_connect` | the gate at which a tree connect waits, and the options of a share |
@@ -20,6 +20,7 @@
 //! | `replay` | a CREATE that a client sends again, because its server died |
 //! | `stale_leases` | the leases that Samba leaves behind for disconnected opens |
 //! | `locks`, `lock_view` | the report of a LOCK with its lock sequence; the locks that a reclaim sees |
+//! | `kernel_locks`, `relock` | the byte-range locks that Samba mirrors in the kernel; their reclaim |
 //! | `persistent_locks` | the byte-range locks of persistent handles whose clients are away |
 //! | `sticky_time` | a write time that a client has set, when a write is interrupted |
 //! | `deletion` | files whose delete-on-close open has ended without its client |
@@ -58,6 +59,7 @@ mod files_at_rest;
 mod groups;
 mod impersonation;
 mod interfaces;
+mod kernel_locks;
 pub(crate) mod lock_view;
 mod locks;
 mod lookups;
@@ -71,6 +73,7 @@ mod persistent_locks;
 pub(crate) mod previous_session;
 mod reclaim;
 mod rehearsal;
+mod relock;
 mod replay;
 mod response;
 mod stale_leases;

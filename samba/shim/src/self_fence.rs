@@ -16,6 +16,7 @@
 //! | the process is stopped, or hangs | the timer, at the end of the lease |
 //! | the self-fence thread is starved of CPU time | the timer, at its last deadline; [`kills`] reports it |
 //! | the machine is suspended | the timer, on resume: the timer's clock includes the suspension |
+//! | another node waits for the kernel locks of a paused process | the process itself ([`successor`]) |
 //! | the page names another instance, or none | the self-fence thread, at its next check |
 //!
 //! The self-fence does not depend on `smbd`'s own threads. So their system calls may take arbitrarily long,
@@ -65,6 +66,7 @@ pub(crate) mod kills;
 pub(crate) mod listener;
 pub(crate) mod pause;
 mod priority;
+pub(crate) mod successor;
 
 use std::cell::UnsafeCell;
 use std::ffi::{CStr, c_int, c_void};

@@ -169,12 +169,7 @@ impl EverydayBenchmark {
         let mut mounts = Vec::new();
         for (share, name) in Self::SHARES.into_iter().enumerate() {
             let (server, address) = self.server_of(share);
-            let mut options = format!("{MOUNT_OPTIONS},port={}", forward_from_bridge(*address).await?);
-            if !server.cluster.has_holdfast() {
-                // Drop the `persistenthandles` option. Plain Samba does not offer persistent handles, so the
-                // mount would fail.
-                options = options.replace("persistenthandles,", "");
-            }
+            let options = format!("{MOUNT_OPTIONS},port={}", forward_from_bridge(*address).await?);
             let credentials = server.cluster.credentials();
             mounts.push(guest.mount_share(&format!("//{BRIDGE}/{name}"), &credentials, &options).await?.path);
         }

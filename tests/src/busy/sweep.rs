@@ -117,7 +117,9 @@ impl Sweep {
             let of_step = |step| [Moment::Before, Moment::After].map(|moment| Case { job, step, moment });
             cases.extend((0..job.steps("").len()).flat_map(of_step));
         }
-        let plain = ClusterOptions { clustering: crate::cluster::Clustering::Separate, ..options.clone() };
+        let smbd = options.smbd.clone().without_posix_locking();
+        let plain =
+            ClusterOptions { clustering: crate::cluster::Clustering::Separate, smbd, ..options.clone() };
         let mut plain = Stage::start(plain.unprotected().single()).await?;
         let mut undisturbed = BTreeMap::new();
         for job in Job::ALL {

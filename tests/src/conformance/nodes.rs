@@ -50,7 +50,10 @@ impl Nodes {
     /// Starts new servers, and returns when all of them serve. `cut_off` says whether the test will cut one
     /// of them off.
     pub(super) async fn start(servers: Servers, cut_off: bool, run: &Options) -> Result<Self> {
-        let options = ClusterOptions { log: SIDECAR_LOG.to_owned(), ..run.cluster.clone() };
+        let mut options = ClusterOptions { log: SIDECAR_LOG.to_owned(), ..run.cluster.clone() };
+        if !matches!(servers, Servers::Protected) {
+            options.smbd = options.smbd.without_posix_locking();
+        }
         let options = match servers {
             Servers::Alone => {
                 ClusterOptions { nodes: 1, clustering: Clustering::Separate, ..options.unprotected() }

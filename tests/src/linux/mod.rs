@@ -13,4 +13,4 @@ pub use self::guest::{Guest, Kernel, Mount, Process};
 pub use self::service::{Fault, Service};
 
 /// The mount options that `docs/operating/clients.md` recommends.
-pub const MOUNT_OPTIONS: &str = "sloppy,persistenthandles,retrans=12,closetimeo=0";
+pub const MOUNT_OPTIONS: &str = "sloppy,retrans=12,closetimeo=0";

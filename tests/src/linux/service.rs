@@ -1,7 +1,7 @@
 //! Runs three file servers behind one public IP address, and injects faults into the server that currently
 //! holds the address.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use anyhow::Result;
 use derive_more::Display;
@@ -26,6 +26,9 @@ pub enum Fault {
     /// The node is drained with `holdfast nodes drain`, or with `ctdb disable` in a cluster without Holdfast.
     #[display("drain")]
     Drain,
+    /// The node's cable is pulled for 6 s. The node pauses meanwhile, and then learns that it was replaced.
+    #[display("pause")]
+    Pause,
 }
 
 /// A cluster that clients reach through one public IP address. The thread that starts it must first have
@@ -71,6 +74,11 @@ impl Service {
         match (fault, self.cluster.ctdbd(node)) {
             (Fault::Drain, Some(ctdbd)) if !self.cluster.has_holdfast() => drop(ctdbd.ask("disable").await),
             (Fault::Drain, _) => self.cluster.drain(node).await?,
+            (Fault::Pause, _) => {
+                self.machines[node].unplug();
+                wait::let_pass("the outage of the link", Duration::from_secs(6)).await;
+                self.machines[node].plug_in();
+            }
             (Fault::Death | Fault::PowerCut, _) => {
                 self.machines[node].unplug();
                 self.cluster.kill(node)?;
@@ -89,6 +97,7 @@ impl Service {
         match (fault, self.cluster.ctdbd(node)) {
             (Fault::Drain, Some(ctdbd)) if !self.cluster.has_holdfast() => drop(ctdbd.ask("enable").await),
             (Fault::Drain, _) => self.cluster.undrain(node).await?,
+            (Fault::Pause, _) => {}
             (Fault::Death | Fault::PowerCut, _) => {
                 self.machines[node].plug_in();
                 self.until_ctdb_has_lost(node).await?;

@@ -242,9 +242,6 @@ impl SambaSite {
                 "[{name}]\n\
                  \tpath = {folder}\n\
                  \tread only = no\n\
-                 \tkernel oplocks = no\n\
-                 \tkernel share modes = no\n\
-                 \tposix locking = no\n\
                  \tdurable handles = yes\n",
                 folder = folder.display(),
             );
@@ -300,6 +297,15 @@ impl SmbdOptions {
         let yes = |name: &str| (name.to_owned(), "yes".to_owned());
         self.global_options.push(yes("persistent handles"));
         self.share_options.push(yes("continuous availability"));
+        // Samba grants no persistent handle in a share whose locks are the kernel's.
+        self.without_posix_locking()
+    }
+
+    /// Keeps the byte-range locks of clients out of the kernel. Only then does an `smbd` without Holdfast
+    /// give a handle with locks back.
+    #[must_use]
+    pub fn without_posix_locking(mut self) -> Self {
+        self.share_options.push(("posix locking".to_owned(), "no".to_owned()));
         self
     }
 }

@@ -100,7 +100,8 @@ impl Session {
     /// Connects to a share: `\\server\share`.
     pub async fn tree_connect(&self, share: &str) -> Result<Tree, SmbError> {
         let response = self.connection.call_ok(wire::tree_connect(self.session_id, share)).await?;
-        Ok(Tree { session: self.clone(), tree_id: response.tree_id, channel_sequence: 0, is_replay: false })
+        let (tree_id, capabilities) = (response.tree_id, wire::share_capabilities(&response)?);
+        Ok(Tree { session: self.clone(), tree_id, capabilities, channel_sequence: 0, is_replay: false })
     }
 
     /// Sends an ECHO request to check that the server responds.
@@ -134,6 +135,7 @@ impl Session {
 pub struct Tree {
     session: Session,
     tree_id: u32,
+    capabilities: u32,
     channel_sequence: u16,
     is_replay: bool,
 }
@@ -142,6 +144,12 @@ impl Tree {
     /// The session to which this tree connect belongs.
     pub fn session(&self) -> &Session {
         &self.session
+    }
+
+    /// The capabilities of the share (MS-SMB2 2.2.10).
+    #[must_use]
+    pub fn capabilities(&self) -> u32 {
+        self.capabilities
     }
 
     /// The same tree connect, whose requests have this ChannelSequence and perhaps the replay flag (MS-SMB2

@@ -170,6 +170,11 @@ pub(super) fn tree_connect(session_id: u64, share: &str) -> Request {
     Request::new(Command::TreeConnect, session_id, 0, body)
 }
 
+/// The Capabilities of a TREE_CONNECT response (MS-SMB2 2.2.10).
+pub(super) fn share_capabilities(response: &Response) -> Result<u32, SmbError> {
+    response.body("TREE_CONNECT response", 16)?.u32(8)
+}
+
 /// CREATE (MS-SMB2 2.2.13).
 pub(super) fn create(request: &CreateRequest) -> Body {
     const IMPERSONATION: u32 = 2;

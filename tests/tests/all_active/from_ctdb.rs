@@ -35,7 +35,7 @@ async fn outage(steps: &[Step], machines: &[Machine], client: &Client) -> Durati
 /// Starts CTDB on the file servers, with the share in its registry. `public` is a line of `public_addresses`.
 fn start_ctdb(site: &SambaSite, [files1, files2, _]: &[Machine; 3], public: &str) {
     for machine in [files1, files2] {
-        let options = "netbios name = FILES\nclustering = yes\nposix locking = no\ninclude = registry";
+        let options = "netbios name = FILES\nclustering = yes\ninclude = registry";
         fs::write(machine.path("/etc/samba/smb.conf"), format!("[global]\n{options}\n")).unwrap();
         machine.run(&format!(
             r"printf '[cluster]\ncluster lock = %s\n[legacy]\nrealtime scheduling = false\n' $PWD/lock >>/etc/ctdb/ctdb.conf

@@ -42,7 +42,7 @@ impl Cluster {
         ctdbds.all_healthy().await;
         let site = SambaSite::new(tools).unwrap();
         let options = SmbdOptions { ctdbd_socket: Some(ctdbds.socket(1)), ..SmbdOptions::default() };
-        let mut smbd = site.smbd("clustered", options).unwrap();
+        let mut smbd = site.smbd("clustered", options.without_posix_locking()).unwrap();
         site.create_clustered_users(&smbd).unwrap();
         smbd.start().await.unwrap();
         Self { smbd, ctdbds, site, layout }

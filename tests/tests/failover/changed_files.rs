@@ -225,7 +225,7 @@ async fn an_open_survives_if_its_file_has_another_name_or_other_attributes_on_th
 /// The control: Samba alone, after the loss of the connection.
 #[test(EverySamba, VfsModules, Long)]
 async fn without_holdfast_opens_of_files_with_unusual_metadata_survive_a_lost_connection() {
-    let (site, smbd) = single_smbd(samba(), unusual_options()).await;
+    let (site, smbd) = single_smbd(samba(), unusual_options().without_posix_locking()).await;
     let directory = site.share_dir();
     let client = Client::new(site.credentials());
     let (session, share) = smbd.connect(&client).await.unwrap();

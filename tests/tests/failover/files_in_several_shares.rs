@@ -14,7 +14,7 @@ const WAYS: [(&str, &str); 5] =
 
 async fn cluster() -> Cluster {
     let mut options = separate();
-    let needed = [("kernel share modes", "no"), ("posix locking", "no"), ("smb1 unix extensions", "no")];
+    let needed = [("kernel share modes", "no"), ("smb1 unix extensions", "no")];
     options.smbd.global_options = needed.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
     let cluster = Cluster::start(options).await.unwrap();
     let files = cluster.site().dir().join("files");

@@ -26,7 +26,6 @@ fn options(usershares: &Path) -> SmbdOptions {
     let usershares = usershares.display().to_string();
     let options = [
         ("kernel share modes", "no"),
-        ("posix locking", "no"),
         ("registry shares", "yes"),
         ("usershare path", &usershares),
         ("usershare max shares", "10"),
@@ -173,11 +172,11 @@ async fn a_share_without_durable_handles_is_served_and_reported() {
     let section = |name: &str, dir: &Path, option: &str| {
         format!("[{name}]\npath = {}\nread only = no\n{option}\n", dir.display())
     };
-    fs::write(&include, section("removed", &removed, "posix locking = yes")).unwrap();
-    let homes = "[homes]\nkernel share modes = no\nposix locking = no\n";
+    fs::write(&include, section("removed", &removed, "kernel oplocks = yes")).unwrap();
+    let homes = "[homes]\nkernel share modes = no\n";
     let sections = format!(
         "{}{homes}include = {}\n",
-        section("wrong", &wrong, "posix locking = no\ndurable handles = no"),
+        section("wrong", &wrong, "durable handles = no"),
         include.display()
     );
     for node in 0..cluster.len() {
@@ -200,7 +199,7 @@ async fn a_share_without_durable_handles_is_served_and_reported() {
     elsewhere.tree_connect(&cluster.smbd(1).share_called("wrong")).await.unwrap_err();
     let problems = [
         r#"[wrong] has "durable handles = No"; set "durable handles = yes""#,
-        r#"[removed] has "posix locking = Yes"; set "posix locking = no""#,
+        r#"[removed] has "kernel oplocks = Yes", with which Samba grants no durable handle"#,
     ];
     for problem in problems {
         cluster.wait_for_warning(0, problem).await.unwrap();

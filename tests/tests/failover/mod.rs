@@ -9,6 +9,7 @@ mod dfs;
 mod drain;
 mod fence;
 mod files_in_several_shares;
+mod kernel_locks;
 mod kinds_of_shares;
 mod node_failures;
 pub(crate) mod orphans;

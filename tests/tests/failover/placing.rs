@@ -29,7 +29,7 @@ struct Server {
 impl Server {
     async fn start(tools: SambaTools) -> Self {
         let layout = tools.layout();
-        let (site, smbd) = single_smbd(tools, SmbdOptions::default()).await;
+        let (site, smbd) = single_smbd(tools, SmbdOptions::default().without_posix_locking()).await;
         Self { site, smbd, layout }
     }
 

@@ -30,7 +30,7 @@ async fn without_a_sidecar_smbd_works_as_if_the_shim_were_not_there() {
     let tools = samba();
     let version = tools.version().expect("smbd says its version");
     assert!(runner::samba_version().is_none_or(|root| version.starts_with(&format!("{root}."))), "{version}");
-    let (site, smbd) = single_smbd(tools, with_shim()).await;
+    let (site, smbd) = single_smbd(tools, with_shim().without_posix_locking()).await;
     let maps = fs::read_to_string(format!("/proc/{}/maps", smbd.pid().unwrap())).unwrap();
     assert!(maps.contains("libholdfast_tdb.so"), "the shim is not loaded");
 
@@ -69,7 +69,7 @@ async fn open_of_each_version_is_given_back_by_each_version() {
 
 async fn give_back(from: &SambaTools, to: &SambaTools) {
     let context = format!("from {} to {}", from.layout(), to.layout());
-    let (site, mut dead) = single_smbd(from.clone(), SmbdOptions::default()).await;
+    let (site, mut dead) = single_smbd(from.clone(), SmbdOptions::default().without_posix_locking()).await;
 
     let client = Client::new(site.credentials());
     let (session, share) = dead.connect(&client).await.unwrap();
@@ -119,7 +119,7 @@ async fn survivor(site: &SambaSite, dead: &Smbd, tools: &SambaTools) -> (SambaSi
     let of_its_own = SambaSite::new(tools.clone()).unwrap();
     let path = ("path".to_owned(), site.share_dir().display().to_string());
     let options = SmbdOptions { share_options: vec![path], ..SmbdOptions::default() };
-    let mut smbd = of_its_own.smbd("survivor", options).unwrap();
+    let mut smbd = of_its_own.smbd("survivor", options.without_posix_locking()).unwrap();
     let private = |smbd: &Smbd| smbd.config_file().with_file_name("private");
     for file in ["passdb.tdb", "secrets.tdb"] {
         fs::copy(private(dead).join(file), private(&smbd).join(file)).unwrap();

@@ -23,8 +23,6 @@ fn wrong_options(config: &SambaConfig, share: &str) -> Vec<String> {
     section.problems.iter().map(Problem::to_string).collect()
 }
 
-/// The test turns off `kernel share modes` and `posix locking` in `[global]`. Otherwise Samba's defaults for
-/// these options could be reported as problems too.
 #[test(Samba)]
 fn each_share_has_the_problems_of_the_section_that_makes_it() {
     let tools = samba();
@@ -34,12 +32,12 @@ fn each_share_has_the_problems_of_the_section_that_makes_it() {
     fs::create_dir(&usershares).unwrap();
     fs::write(usershares.join("of ann"), "#VERSION 2\n").unwrap();
     let text = format!(
-        "[global]\nkernel share modes = no\nposix locking = no\n\
+        "[global]\n\
          usershare path = {}\nusershare max shares = 1\nusershare template share = template\n\
          [good]\npath = /\n[bad]\npath = /tmp\ndurable handles = no\nkernel share modes = yes\n\
          [macs]\npath = /tmp\nvfs objects = fruit streams_xattr\nfruit:time machine = True\n\
-         posix locking = yes\n\
-         [template]\npath = /\nposix locking = yes\n[homes]\nkernel oplocks = yes\n\
+         kernel oplocks = yes\n\
+         [template]\npath = /\ndurable handles = no\n[homes]\nkernel oplocks = yes\n\
          [printer]\npath = /tmp\nprintable = yes\n",
         usershares.display()
     );
@@ -50,13 +48,15 @@ fn each_share_has_the_problems_of_the_section_that_makes_it() {
     assert_eq!(
         wrong_options(&config, "Bad"),
         [
-            "[bad] has \"kernel share modes = Yes\"; set \"kernel share modes = no\"",
+            "[bad] has \"kernel share modes = Yes\", with which Samba grants no durable handle; without it, \
+             the file system no longer enforces the share modes of SMB clients",
             "[bad] has \"durable handles = No\"; set \"durable handles = yes\"",
         ]
     );
-    let of_template = "[template] has \"posix locking = Yes\"; set \"posix locking = no\"";
+    let of_template = "[template] has \"durable handles = No\"; set \"durable handles = yes\"";
     assert_eq!(wrong_options(&config, "of Ann"), [of_template]);
-    let of_homes = "[homes] has \"kernel oplocks = Yes\"; set \"kernel oplocks = no\"";
+    let of_homes = "[homes] has \"kernel oplocks = Yes\", with which Samba grants no durable handle; without \
+                    it, local programs and NFS clients no longer make SMB clients write back their caches";
     assert_eq!(wrong_options(&config, "ann"), [of_homes]);
     assert!(config.shares.iter().all(|share| share.name.as_str() != "printer"));
 }

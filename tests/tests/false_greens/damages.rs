@@ -40,8 +40,7 @@ impl Site {
         }
         options.smbd = at_all_addresses();
         options.log = LOG_CLIENTS.to_owned();
-        options.smbd.first_lines =
-            "[global]\nposix locking = no\ninclude = /usr/share/samba/smb.conf\n".into();
+        options.smbd.first_lines = "[global]\ninclude = /usr/share/samba/smb.conf\n".into();
         // Exclude the same shares as `holdfast init` does.
         options.unprotected_shares.extend(["print$", "homes"].map(str::to_owned));
         let mut machines =

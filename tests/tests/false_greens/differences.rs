@@ -47,7 +47,7 @@ async fn paths_that_differ_only_in_their_variables_or_in_the_host_name_are_found
     let mut cluster = Cluster::start(separate()).await.unwrap();
     let parent = cluster.site().share_dir();
     let set_path = |cluster: &Cluster, node, variable| {
-        let section = format!("[users]\npath = {}/{variable}\nposix locking = no\n", parent.display());
+        let section = format!("[users]\npath = {}/{variable}\n", parent.display());
         cluster.smbd(node).configure(&section).unwrap();
     };
     for (node, variable) in ["%S", "%U", "%U"].into_iter().enumerate() {

@@ -42,7 +42,7 @@ const NOT_OFFERED: &str = "of share project: smbd does not offer it";
 /// the file `pattern`, which `smbd` expands to `name`. Returns the files in the order of the nodes.
 fn include_project(cluster: &mut Cluster, pattern: &str, name: &str) -> Vec<PathBuf> {
     let root = make_dir(&cluster.site().dir().join("project"));
-    let section = format!("[project]\npath = {}\nread only = no\nposix locking = no\n", root.display());
+    let section = format!("[project]\npath = {}\nread only = no\n", root.display());
     let mut files = Vec::new();
     for node in cluster.file_servers() {
         let directory = make_dir(&cluster.site().dir().join(format!("included-{node}")));

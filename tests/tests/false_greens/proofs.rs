@@ -125,7 +125,7 @@ fn a_local_share_that_is_added_later_is_a_warning_with_the_command_that_settles_
 #[test(Samba, Long)]
 async fn a_new_share_of_the_registry_is_never_an_alarm() {
     let mut options = all_active();
-    options.smbd.more_lines = "[global]\nregistry shares = yes\nposix locking = no\n".to_owned();
+    options.smbd.more_lines = "[global]\nregistry shares = yes\n".to_owned();
     let mut cluster = Cluster::start(options).await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();
     let path = cluster.site().share_dir().display().to_string();

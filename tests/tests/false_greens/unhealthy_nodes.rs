@@ -202,7 +202,7 @@ fn the_setting_holds_a_drain_back_and_the_status_and_the_events_say_why() {
 #[test(Samba, Long)]
 async fn a_deleted_share_of_the_registry_is_no_fault() {
     let mut options = all_active();
-    options.smbd.more_lines = "[global]\nregistry shares = yes\nposix locking = no\n".to_owned();
+    options.smbd.more_lines = "[global]\nregistry shares = yes\n".to_owned();
     let mut cluster = Cluster::start(options).await.unwrap();
     let path = cluster.site().share_dir().display().to_string();
     let names = ["one", "two", "three", "four"];

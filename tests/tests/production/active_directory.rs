@@ -96,7 +96,7 @@ impl Domain {
         dc.run(&format!("{PASSWORD} ./domain-controller && chmod 755 . && mkdir -m 777 projects encrypted"));
         let machines = MACHINES.map(boot);
         let conf = format!(
-            "[global]\ndisable netbios = yes\nload printers = no\nposix locking = no\nserver signing = mandatory\n\
+            "[global]\ndisable netbios = yes\nload printers = no\nserver signing = mandatory\n\
              read only = no\n[projects]\npath = {0}/projects\nvalid users = @\"{STAFF}\"\n\
              [encrypted]\npath = {0}/encrypted\nserver smb encrypt = required\n",
             dir.display()

@@ -43,7 +43,7 @@ impl Pair {
         let site = SambaSite::new(samba()).unwrap();
         package(site.dir());
         let machines = MACHINES.map(|machine| Machine::boot_connected(machine, site.dir()));
-        let options = "bind interfaces only = no\nposix locking = no";
+        let options = "bind interfaces only = no";
         machines[..2].iter().for_each(|machine| machine.serve(&site, options));
         let client = Client { request_timeout: Duration::from_secs(20), ..Client::new(site.credentials()) };
         Self { machines, site, client, guide, is_eligible }

@@ -61,7 +61,7 @@ fn a_second_volume_fails(fail: &str, repair: &str) {
                 r#"mkdir /run/other; mount /run/other; sed -i 's,^mounts = .,&"/run/other"\, ,' {file:?}"#
             ));
             cluster.fs().machines[node].sh("chmod 777 /run/other");
-            let share = "[other]\npath = /run/other\nread only = no\nposix locking = no\nvfs objects = glusterfs_fuse\n";
+            let share = "[other]\npath = /run/other\nread only = no\nvfs objects = glusterfs_fuse\n";
             cluster.smbd(node).configure(share).unwrap();
             cluster.smbd_mut(node).stop().await.unwrap();
             cluster.stop_sidecar(node).await.unwrap();

@@ -83,7 +83,7 @@ impl<'a> Guests<'a> {
         on_both(&format!(
             "tar -C / -b 1000 -xf {dir}/root.tar; systemd-sysusers holdfast.conf
              cp {dir}/users/private/*.tdb /var/lib/samba/private
-             printf '[global]\nnetbios name = HOLDFAST\nload printers = no\nposix locking = no\n[{SHARE}]
+             printf '[global]\nnetbios name = HOLDFAST\nload printers = no\n[{SHARE}]
                  path = /srv/data/share\nread only = no\nvfs objects = fileid\n' >/etc/samba/smb.conf
              mkdir -p /srv/data; echo '{entry}' >/etc/fstab; systemctl daemon-reload"
         ));

@@ -103,6 +103,46 @@ fn a_pair_on_nfs_keeps_its_handles_and_the_survivor_can_edit_at_once() {
     });
 }
 
+/// The NFS server keeps the dead machine's lock for its lease of 90 s, which is longer than the timeout of
+/// the client's other handle.
+#[test(Samba, Networks, Linux("current"), Packages(&["nfs-kernel-server"]), Manual, Alone)]
+fn a_locked_handle_on_nfs_comes_back_when_the_lease_of_the_dead_machine_ends() {
+    in_guest("a_locked_handle_on_nfs", async |machines| {
+        let is_locked = || {
+            let lock =
+                "import fcntl; fcntl.lockf(open('/mnt/nfs/locked', 'r+'), fcntl.LOCK_EX | fcntl.LOCK_NB)";
+            machines[2].sh(&format!("python3 -c \"{lock}\" 2>&1 || true")).contains("BlockingIOError")
+        };
+        let Logged(cluster) = &mut Logged(Cluster::start(on_nfs(pair(), machines)).await.unwrap());
+        cluster.wait_for_protection(1).await.unwrap();
+        let client = Client { request_timeout: Duration::from_mins(2), ..Client::new(cluster.credentials()) };
+        let connect = async |cluster: &Cluster, node| {
+            let session = client.connect(cluster.smb_address(node)).await?;
+            session.tree_connect(&cluster.smbd(node).share_called("nfs")).await
+        };
+        let share = connect(cluster, 0).await.unwrap();
+        let locked = open_durable(&share, "locked").await;
+        let other = CreateRequest::durable_v2_with_lease("other").durable_v2_for(Duration::from_secs(45));
+        let other = share.create(other).await.unwrap();
+        locked.lock(&[LockElement::exclusive(0, 8)]).await.unwrap();
+        locked.write(0, NEW).await.unwrap();
+        assert!(is_locked());
+
+        machines[0].unplug();
+        cluster.pause(0);
+
+        let share = wait::until!(connect(cluster, 1).await, "the share");
+        let began = Instant::now();
+        let locked = reclaim(&share, &locked).await.unwrap();
+        assert!(began.elapsed() > Duration::from_secs(45), "{:?}", began.elapsed());
+        reclaim(&share, &other).await.unwrap();
+        assert!(is_locked());
+        locked.close().await.unwrap();
+        assert!(!is_locked());
+        machines[0].plug_in();
+    });
+}
+
 #[test(Samba, Ctdb, Networks, Linux("current"), Packages(&["nfs-kernel-server"]), Manual, Alone)]
 fn all_nodes_active_on_nfs_are_refused_by_init_and_a_later_share_is_not_protected() {
     in_guest("all_nodes_active_on_nfs", async |machines| {

@@ -8,16 +8,8 @@ use smb_service::config::SambaConfig;
 
 /// The options that Samba needs in order to grant and keep durable handles. Each row has the option, its
 /// value, and a description of its side effect.
-const FOR_DURABLE_HANDLES: [[&str; 3]; 4] = [
-    ["durable handles", "yes", "A file stays open for a while after its client is gone."],
-    ["kernel oplocks", "no", "Local programs and NFS no longer make SMB clients write back their caches."],
-    ["kernel share modes", "no", "The file system no longer enforces the share modes of SMB clients."],
-    [
-        "posix locking",
-        "no",
-        "Local programs and NFS no longer see the byte-range locks of SMB clients, and can corrupt their files.",
-    ],
-];
+const FOR_DURABLE_HANDLES: [[&str; 3]; 1] =
+    [["durable handles", "yes", "A file stays open for a while after its client is gone."]];
 
 /// A line for the section `[global]`.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -369,6 +369,9 @@ impl Shares {
                         "{problem}; until then clients of the share lose their handles when this node dies"
                     )
                 }
+                Problem::KernelProtection { .. } => format!(
+                    "{problem}; clients of the share lose their handles when this node dies; to accept that, name the share in [samba] unprotected_shares"
+                ),
                 Problem::UnknownDurability { .. } => format!("{problem}; until then it counts as strict"),
             });
             (section.name.clone(), problems.collect())

@@ -25,6 +25,7 @@ const HOOKS: [(&CStr, &[&CStr]); 2] = [
             c"dbwrap_record_store",
             c"dbwrap_record_storev",
             c"lp_durable_handles",
+            c"lp_posix_locking",
             c"lp_vfs_objects",
             c"messaging_send",
             c"ndr_pull_vfs_default_durable_cookie",

@@ -306,6 +306,12 @@ impl<'a> Conn<'a> {
         unsafe { lp_durable_handles(share) && !lp_kernel_share_modes(share) && !lp_kernel_oplocks(share) }
     }
 
+    /// Whether Samba mirrors the byte-range locks of clients in the kernel.
+    pub(crate) fn has_posix_locking(self) -> bool {
+        // SAFETY: `share_number` is the connection's `struct share_params`.
+        unsafe { lp_posix_locking(self.get(|conn| conn.share_number)) }
+    }
+
     /// Whether clients can follow links out of the share.
     pub(crate) fn follows_wide_links(self) -> bool {
         // SAFETY: the function accepts any share number.
@@ -510,6 +516,22 @@ impl<'a> Fsp<'a> {
         self.get(|fsp| fsp.open)
     }
 
+    /// Separates a client's handle from its open, so that either can be freed without the other.
+    ///
+    /// # Safety
+    ///
+    /// The handle has an open.
+    pub(crate) unsafe fn detach_open(self) {
+        // SAFETY: Samba allocates an open with talloc. Its member `compat`, whose offset depends on the
+        // version, is the only one that holds the address of the handle.
+        unsafe {
+            let open = ptr::replace(&raw mut (*self.0.as_ptr()).open, ptr::null_mut());
+            let len = tevent::talloc_get_size(open) / size_of::<usize>();
+            let words = (0..len).map(|at| open.cast::<usize>().add(at));
+            words.filter(|word| word.read() == self.address()).for_each(|word| word.write(0));
+        }
+    }
+
     /// `Open.LockSequenceArray` of a client's handle (MS-SMB2 3.3.1.10). In all versions, it is the last
     /// member of the `struct smbXsrv_open_global`.
     pub(crate) fn lock_sequences(self) -> Option<[u8; 64]> {
@@ -603,8 +625,13 @@ impl<'a> Fsp<'a> {
         }
     }
 
-    /// Duplicates [`Self::kernel_descriptor`].
+    /// Duplicates [`Self::kernel_descriptor`]. Returns `None` with `smbd:force process locks`, where the
+    /// close of a duplicate would release all of this process's kernel locks on the file.
     pub(crate) fn duplicate(self) -> Option<fs::File> {
+        let is_regular = self.name().stat().mode & libc::S_IFMT == libc::S_IFREG;
+        if is_regular && !self.has(Flag::UsesOfdLocks) && self.conn().has_posix_locking() {
+            return None;
+        }
         // SAFETY: the descriptor is open.
         let descriptor = unsafe { BorrowedFd::borrow_raw(self.kernel_descriptor()?) };
         descriptor.try_clone_to_owned().ok().map(fs::File::from)
@@ -750,6 +777,7 @@ real! {
     fn lp_durable_handles(share: c_int) -> bool;
     fn lp_kernel_share_modes(share: c_int) -> bool;
     fn lp_kernel_oplocks(share: c_int) -> bool;
+    fn lp_posix_locking(share: *const c_int) -> bool;
     fn lp_widelinks(share: c_int) -> bool;
     fn lp_inherit_owner(share: c_int) -> c_int;
     fn lp_parm_const_string(

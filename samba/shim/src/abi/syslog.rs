@@ -27,6 +27,8 @@ pub(crate) enum Problem {
     SyncFailed,
     /// The write time that a client has explicitly set on a file cannot be restored.
     WriteTimeLost,
+    /// A reclaimed handle cannot get its byte-range locks in the kernel.
+    RangeTaken,
 }
 
 static LOGGED: AtomicU32 = AtomicU32::new(0);
@@ -56,6 +58,10 @@ impl Problem {
             }
             Self::WriteTimeLost => {
                 c"holdfast: cannot restore the write time that a client has set; the file keeps the time of its last write"
+            }
+            Self::RangeTaken => {
+                c"holdfast: a reclaim is refused, because the kernel does not grant the locks of its handle; \
+                  another program or NFS client may have taken them"
             }
             Self::SyncFailed => {
                 c"holdfast: a sync of a file has failed, and its durable handles cannot be reclaimed any more; \

@@ -16,7 +16,7 @@ use super::sync::Plan;
 use super::task::{Task, Waker};
 use super::tree_connect::{self, Protected};
 use super::unsynced::{self, Part};
-use super::{dead_mount, evictions, stamp};
+use super::{dead_mount, evictions, kernel_locks, stamp};
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp};
 use crate::abi::syslog::Problem;
 use crate::abi::tevent::Events;
@@ -76,7 +76,7 @@ pub(super) fn feed(file: FileId, event: impl FnOnce(&mut Machine<Rc<Response>>))
             Action::Report { is_changing } => report(file, is_changing),
             Action::Release(response, result) => {
                 response.note(result);
-                if response.awaits_reports.get() {
+                if kernel_locks::report_before_release(file) || response.awaits_reports.get() {
                     outbox::keep_for(&file.key(), response);
                 }
             }
@@ -325,6 +325,7 @@ pub(crate) fn note_break(file: FileId) {
 
 fn announce(file: FileId, Announcement { changes_data, is_dirty, is_repeated }: Announcement) {
     let opens = files::with(file, |known| known.open_ids()).unwrap_or_default();
+    let is_dirty = is_dirty || (changes_data && kernel_locks::has_rival(file));
     let request = Request::Changing { file: file.key(), opens, is_repeated, changes_data, is_dirty };
     if connection::ask(&request) != Some(Reply::Proceed) && !is_repeated {
         files::with(file, |known| known.machine.announcement_fails());

@@ -13,9 +13,9 @@ use std::rc::Rc;
 
 use shim_protocol::{Database, Reply, Request, TdbError};
 
-use super::driver;
 use super::files::{self, Unreported};
 use super::pending::Response;
+use super::{driver, kernel_locks};
 use crate::abi::Opaque;
 use crate::abi::smbd::{FileId, Flag, Fsp};
 use crate::abi::tevent;
@@ -71,6 +71,7 @@ pub(super) unsafe fn report_before_response(request: tevent::Request) {
     struct Reports(Fsp<'static>, FileId);
     impl Drop for Reports {
         fn drop(&mut self) {
+            kernel_locks::end_lock(self.0, self.1);
             report(self.0, self.1);
         }
     }

@@ -1,18 +1,17 @@
-//! Lets Linux's client use its mount option `persistenthandles` with every share.
+//! Makes Linux's client reclaim its handles as soon as it has reconnected.
 //!
-//! By default, a Linux client reclaims a handle only at its next read or write. Until then the open stays
-//! disconnected, so Samba lets any other client open the file. The idle Linux client then loses its locks and
-//! its lease without noticing. With the mount option `persistenthandles`, Linux reclaims all handles as soon
-//! as it has reconnected. It still accepts durable handles with that option, but refuses to mount unless the
-//! server advertises SMB2_GLOBAL_CAP_PERSISTENT_HANDLES.
+//! Linux normally reclaims a handle only at its next read or write. Until then the open stays disconnected,
+//! so Samba lets any other client open the file. The idle Linux client then loses its locks and its lease
+//! without noticing. It reclaims all handles at once if it uses persistent handles, and then still accepts
+//! durable ones. It does so if the server has SMB2_GLOBAL_CAP_PERSISTENT_HANDLES, and the share has
+//! SMB2_SHARE_CAP_CONTINUOUS_AVAILABILITY or the mount has the option `persistenthandles`.
 //!
-//! So the shim adds that capability to the NEGOTIATE response. The capability alone promises nothing, because
-//! a handle is persistent only on a continuously available share (MS-SMB2 3.3.5.9.10). The shim adds the
-//! capability only for clients that offer the POSIX extensions, as Linux always does. Windows must not get
-//! it, because during an upgrade some nodes would advertise it and others would not. Windows does not
-//! reconnect to a node whose capabilities differ from those of the previous node (MS-SMB2 3.2.5.2).
+//! So the shim adds both capabilities to the responses. Samba does not see them, and grants the same handles
+//! and leases as before. Each response to a CREATE still says that its handle is not persistent. Only clients
+//! that offer the POSIX extensions get the capabilities, as Linux always does. Windows would write through
+//! its cache, and does not reconnect to a node with other capabilities than the last (MS-SMB2 3.2.5.2).
 //!
-//! The shim must change the response before Samba adds it to the preauthentication integrity hash (MS-SMB2
+//! The NEGOTIATE response must change before Samba adds it to the preauthentication integrity hash (MS-SMB2
 //! 3.3.5.4). Samba hashes the request and then the response. It hashes each in three parts: the header, the
 //! fixed part of the body, and the rest. The buffers that it hashes for the response are the ones that it
 //! then sends. So the shim interposes `gnutls_hash` and changes the response there, which requires no
@@ -22,7 +21,7 @@ use std::cell::Cell;
 use std::ffi::c_int;
 use std::slice;
 
-use crate::abi::{Opaque, real};
+use crate::abi::{Opaque, real, tevent, version};
 use crate::self_fence::instance;
 
 /// The data of the negotiate context SMB3_POSIX_EXTENSIONS_AVAILABLE.
@@ -31,6 +30,19 @@ const POSIX_EXTENSIONS: [u8; 16] = 0x93AD_2550_9CB4_11E7_B423_83DE_968B_CD7C_u12
 /// SMB2_GLOBAL_CAP_PERSISTENT_HANDLES, and the offset of Capabilities in the response (MS-SMB2 2.2.4).
 const PERSISTENT_HANDLES: u8 = 0x10;
 const CAPABILITIES_AT: usize = 24;
+
+/// SMB2_SHARE_TYPE_DISK and SMB2_SHARE_CAP_CONTINUOUS_AVAILABILITY (MS-SMB2 2.2.10).
+const DISK: u8 = 0x1;
+const CONTINUOUS_AVAILABILITY: u32 = 0x10;
+
+/// The first members of `struct smbd_smb2_tree_connect_state`, from which Samba builds its response.
+#[repr(C)]
+struct TreeConnectState {
+    path: Opaque,
+    share_type: u8,
+    share_flags: u32,
+    capabilities: u32,
+}
 
 /// The length of an SMB2 header. The fixed part of a NEGOTIATE response has the same length.
 const PART_LEN: usize = 64;
@@ -47,6 +59,8 @@ enum Hashing {
 
 thread_local! {
     static HASHING: Cell<Hashing> = const { Cell::new(Hashing::Other) };
+    /// Whether the client of this process has got [`PERSISTENT_HANDLES`].
+    static IS_LINUX: Cell<bool> = const { Cell::new(false) };
 }
 
 impl Hashing {
@@ -89,10 +103,26 @@ unsafe extern "C" fn gnutls_hash(hash: Opaque, data: *mut u8, len: usize) -> c_i
         if HASHING.get() == Hashing::BodyForLinux {
             // SAFETY: this is the body of the response, which Samba has just written.
             unsafe { *data.add(CAPABILITIES_AT) |= PERSISTENT_HANDLES };
+            IS_LINUX.set(true);
         }
     }
     // SAFETY: the caller's arguments are passed through.
     unsafe { gnutls::gnutls_hash(hash, data, len) }
+}
+
+/// Adds the share's capability to the response to a TREE_CONNECT that has succeeded.
+///
+/// # Safety
+///
+/// The state of `request` is a `struct smbd_smb2_tree_connect_state`.
+pub(super) unsafe fn end_tree_connect(request: tevent::Request) {
+    if IS_LINUX.get() && version::known().is_some() {
+        // SAFETY: the caller upholds this function's safety contract. All known versions have these members.
+        let state = unsafe { &mut *request.state::<TreeConnectState>() };
+        if state.share_type == DISK {
+            state.capabilities |= CONTINUOUS_AVAILABILITY;
+        }
+    }
 }
 
 #[cfg(test)]

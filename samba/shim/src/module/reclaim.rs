@@ -23,7 +23,7 @@ use shim_protocol::{FileState, Intent, Refusal, Request, time_of_day_ns};
 
 use super::own_opens::own_opens;
 use super::tree_connect::Protected;
-use super::{driver, evictions, files_at_rest, moved_file, stamp, sticky_time, tree_connect};
+use super::{driver, evictions, files_at_rest, moved_file, relock, stamp, sticky_time, tree_connect};
 use crate::abi::cookie::{self, Cookie, NDR_INVALID};
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp};
 use crate::abi::status::{INVALID_PARAMETER, OBJECT_NAME_NOT_FOUND, SUCCESS, Status};
@@ -152,6 +152,11 @@ fn opening() -> Option<Reclaim> {
     if let Phase::Opening(reclaim) = PHASE.get() { Some(reclaim) } else { None }
 }
 
+/// The handle that Samba has opened for the reclaim of a protected open, until Samba grants or refuses it.
+pub(super) fn reopened() -> Option<Fsp<'static>> {
+    opening().filter(|reclaim| reclaim.claimed.known.is_some())?.fsp
+}
+
 /// Wraps Samba's VFS operation `durable_reconnect`. The arguments `a4` to `a9` are passed on unchanged. In
 /// Samba they are `old_cookie` (two machine words), `lease` (only since 4.25), `mem_ctx`, `fsp` and
 /// `new_cookie`.
@@ -210,6 +215,14 @@ pub(super) unsafe extern "C" fn durable_reconnect(
     let ended = opening().unwrap_or(begun);
     PHASE.set(Phase::Decided);
     let rename = RENAME.take();
+    if let (SUCCESS, Some(fsp), Some(known)) = (status, ended.fsp, &claimed.known)
+        && let Err(refusal) = relock::take(fsp, id, known)
+    {
+        // SAFETY: these are Samba's arguments, and Samba ignores the handle of a reclaim that has failed.
+        unsafe { relock::undo(fsp, id, request, [a4, a5]) };
+        Reclaim { refusal: Some(refusal), ..ended }.give_back(id, OBJECT_NAME_NOT_FOUND);
+        return OBJECT_NAME_NOT_FOUND;
+    }
     if status == SUCCESS {
         ended.protect(id, share, rename);
     } else {

@@ -104,6 +104,9 @@ unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const
     } else if kind == LOCK {
         // SAFETY: `kind` is the type of the request's state.
         unsafe { locks::report_before_response(request) };
+    } else if kind == TREE_CONNECT {
+        // SAFETY: `kind` is the type of the request's state.
+        unsafe { super::negotiate::end_tree_connect(request) };
     }
     match response {
         Some(response) if ABOUT_DATA.contains(&kind) && response.waits() => return hold(request, response),

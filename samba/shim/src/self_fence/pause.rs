@@ -66,7 +66,8 @@ fn wait_until_resumed() {
         if !IS_PAUSED.load(Ordering::SeqCst) {
             return;
         }
-        RESUMED.wait(times, 60 * NS_PER_SEC);
+        let interval_ns = IS_MAIN_THREAD.get().then(super::successor::give_way).flatten();
+        RESUMED.wait(times, interval_ns.unwrap_or(60 * NS_PER_SEC));
     }
 }
 

@@ -1,0 +1,146 @@
+//! Follows the durable handles that hold byte-range locks in the kernel, so that a reclaim can tell whether
+//! another program has used their ranges.
+//!
+//! When a process dies, the kernel gives its ranges to the next program at once. If that program writes, the
+//! handle must not come back, but the times of a file that was being changed prove nothing. So while such a
+//! handle holds a lock, its file is reported before each response, and is at rest between two requests.
+//!
+//! That leaves a write in flight. If another program is known to write the file, such a write makes the open
+//! dirty, so that it cannot be reclaimed.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::mem::{self, ManuallyDrop};
+use std::rc::Rc;
+
+use durability::Wait;
+use shim_protocol::Database;
+
+use super::pending::Response;
+use super::{driver, files, stamp};
+use crate::abi::databases;
+use crate::abi::smbd::{FileId, Fsp};
+use crate::self_fence::{self, successor::Watched};
+
+/// Offsets in `struct lock_struct`, which begins with the id of its open.
+const START_AT: usize = 40;
+const LEN_AT: usize = 48;
+const KIND_AT: usize = 64;
+
+/// A byte-range lock of SMB.
+#[derive(Clone, Copy)]
+pub(super) struct Range {
+    pub(super) start: u64,
+    pub(super) len: u64,
+    pub(super) is_exclusive: bool,
+}
+
+/// A handle that could be reclaimed, and that holds or has held a kernel lock.
+struct Locker {
+    fsp: Fsp<'static>,
+    holds: bool,
+    /// Whether another program has changed the file between two of the handle's locks.
+    has_rival: bool,
+    _watched: Option<Watched>,
+}
+
+thread_local! {
+    // This is never dropped, because Samba may still close files while the process exits.
+    static LOCKERS: ManuallyDrop<RefCell<BTreeMap<FileId, Vec<Locker>>>> = ManuallyDrop::default();
+}
+
+fn lockers<R>(action: impl FnOnce(&mut BTreeMap<FileId, Vec<Locker>>) -> R) -> R {
+    LOCKERS.with(|lockers| action(&mut lockers.borrow_mut()))
+}
+
+fn any_of(file: FileId, is_wanted: impl FnMut(&Locker) -> bool) -> bool {
+    lockers(|all| all.get(&file).is_some_and(|of_file| of_file.iter().any(is_wanted)))
+}
+
+/// The locks of `open`, as this process has last read or stored them.
+pub(super) fn ranges_of(fsp: Fsp, open: u32) -> Vec<Range> {
+    let stored = databases::stored(Database::Brlock, &fsp.file_id().key()).ok().flatten();
+    let Some((record, lock_len)) = stored.zip(self_fence::page().and_then(|page| page.lock_len())) else {
+        return Vec::new();
+    };
+    let range = |lock: &[u8]| {
+        let number = |at: usize| Some(u64::from_ne_bytes(*lock.get(at..)?.first_chunk()?));
+        let is_exclusive = *lock.get(KIND_AT)? != 0;
+        (number(0)? == u64::from(open)).then_some(Range {
+            start: number(START_AT)?,
+            len: number(LEN_AT)?,
+            is_exclusive,
+        })
+    };
+    // The record may begin with a version number.
+    record.rchunks_exact(lock_len).filter_map(range).collect()
+}
+
+/// Notes whether a handle holds kernel locks. Returns whether it has just begun to.
+pub(super) fn note(fsp: Fsp, holds: bool) -> bool {
+    struct Forgets(Fsp<'static>, FileId);
+    impl Drop for Forgets {
+        fn drop(&mut self) {
+            lockers(|all| {
+                let mut of_file = all.remove(&self.1).unwrap_or_default();
+                of_file.retain(|locker| locker.fsp != self.0);
+                all.extend((!of_file.is_empty()).then_some((self.1, of_file)));
+            });
+        }
+    }
+    let file = fsp.file_id();
+    let has_held = lockers(|all| {
+        let locker = all.get_mut(&file)?.iter_mut().find(|locker| locker.fsp == fsp)?;
+        Some(mem::replace(&mut locker.holds, holds))
+    });
+    if holds && has_held.is_none() {
+        // SAFETY: `Forgets` removes the handle when Samba frees it.
+        let fsp = unsafe { fsp.kept() };
+        let _watched = fsp.kernel_descriptor().map(Watched::new);
+        lockers(|all| all.entry(file).or_default().push(Locker { fsp, holds, has_rival: false, _watched }));
+        fsp.keep(Forgets(fsp, file));
+    }
+    holds && has_held != Some(true)
+}
+
+/// Call this at the end of a LOCK. Does nothing unless `fsp` is a durable handle of `file`, so `fsp` may have
+/// been freed.
+pub(super) fn end_lock(fsp: Fsp, file: FileId) {
+    let open = files::with(file, |known| Some(known.opens.iter().find(|open| open.fsp == fsp)?.id));
+    let Some(open) = open.flatten().filter(|_| fsp.conn().has_posix_locking()) else { return };
+    // Locks break a lease that is shared, so only a handle with write caching can be reclaimed with them.
+    let holds = fsp.has_write_caching() && !ranges_of(fsp, open).is_empty();
+    if !note(fsp, holds) || files::is_announced_dirty(file) {
+        return;
+    }
+    let found = stamp::of(fsp).map(|found| found.stamp);
+    let is_touched = files::with(file, |it| !it.machine.needs_ticks() && found != Some(it.reported));
+    if is_touched == Some(true) {
+        lockers(|all| all.get_mut(&file).into_iter().flatten().for_each(|locker| locker.has_rival = true));
+    } else if files::with(file, |known| known.machine.needs_ticks()) != Some(true) {
+        return;
+    }
+    driver::settle(fsp);
+    let response = Rc::<Response>::default();
+    driver::feed(file, |machine| machine.responds(Rc::clone(&response), Wait::Everything, false));
+    driver::hold_output(response, false);
+}
+
+/// Call this before a response about `file` is released. Reports the file if it is locked and has just come
+/// to rest. Returns whether the response has to wait for the file's reports.
+pub(super) fn report_before_release(file: FileId) -> bool {
+    let is_locked = any_of(file, |locker| locker.holds);
+    let is_due = |known: &mut files::File| {
+        let machine = &known.machine;
+        machine.needs_ticks() && !machine.has_change_in_flight() && !machine.has_unsynced_client_changes()
+    };
+    if is_locked && files::with(file, is_due) == Some(true) {
+        driver::feed(file, |machine| machine.settles());
+    }
+    is_locked
+}
+
+/// Whether another program is likely to take the file's ranges as soon as this process dies.
+pub(super) fn has_rival(file: FileId) -> bool {
+    any_of(file, |locker| locker.holds && locker.has_rival)
+}
