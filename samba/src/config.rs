@@ -223,6 +223,10 @@ pub struct ShareSection {
     pub dfs_problems: Vec<Problem>,
     /// Whether changes are acknowledged before they are on stable storage (`holdfast:durability = relaxed`).
     pub is_relaxed: bool,
+    /// Whether the administrator has declared the share's file system coherent (`holdfast:coherent = yes`).
+    pub is_declared_coherent: bool,
+    /// Whether no user may write.
+    pub is_read_only: bool,
 }
 
 impl ShareSection {
@@ -230,6 +234,12 @@ impl ShareSection {
     #[must_use]
     pub fn has_module(&self, name: &str) -> bool {
         self.modules.iter().any(|module| module == name)
+    }
+
+    /// Whether a VFS module reaches the storage without a mount. The share's path is then no local path.
+    #[must_use]
+    pub fn bypasses_kernel(&self) -> bool {
+        ["ceph", "ceph_new", "glusterfs"].iter().any(|module| self.has_module(module))
     }
 
     /// The share's VFS modules that take part in generating its file ids.
@@ -566,6 +576,10 @@ impl TestparmOutput {
                 .collect(),
             dfs_problems: self.wrong_dfs_options(section).collect(),
             is_relaxed: self.durability(section) == RELAXED,
+            is_declared_coherent: ["yes", "true", "on", "1"]
+                .contains(&&*self.parameter(section, "holdfast:coherent").to_lowercase()),
+            is_read_only: self.is_set(section, "read only")
+                && self.parameter(section, "write list").is_empty(),
         }
     }
 

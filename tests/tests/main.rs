@@ -47,6 +47,7 @@ mod second_site;
 mod site_faults;
 mod slow_disks_and_cut_links;
 mod timeout;
+mod unsafe_shares;
 mod vfs_modules;
 mod waits;
 

@@ -6,3 +6,4 @@ pub(crate) mod incarnation;
 pub(crate) mod moves;
 pub(crate) mod registrar;
 pub(crate) mod storage;
+pub(crate) mod unsafe_shares;

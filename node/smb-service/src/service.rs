@@ -108,6 +108,8 @@ impl SmbService {
         probes::start(samba, &service.registrar.smbd.shares, context, stop);
         let rehearsal = rehearsal::run(Arc::clone(&service.registrar), site);
         tasks::spawn_until(stop, "rehearsal", rehearsal);
+        let unsafe_shares = crate::lifecycle::unsafe_shares::run(Arc::clone(&service.registrar));
+        tasks::spawn_until(stop, "unsafe-shares", unsafe_shares);
         Ok((service, listener))
     }
 

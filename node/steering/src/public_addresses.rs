@@ -16,7 +16,8 @@
 //!
 //! In the all-active topology, any node can serve any client. In that topology, a node hands an address that
 //! has no clients to the address's preferred node, or to a node with fewer addresses. Addresses that do have
-//! clients can be moved with `holdfast addresses rebalance`.
+//! clients can be moved with `holdfast addresses rebalance`. While a share on incoherent storage is in use,
+//! the addresses gather at its serving node instead.
 //!
 //! The sidecar gives each address a short lifetime in the kernel, and renews that lifetime only while the
 //! node's service lease is valid. The address therefore expires on a node that is partitioned or has lost its
@@ -442,13 +443,14 @@ impl OwnAddresses {
                     );
                 }
             }
+            let gathers = self.replica.read(gathers_addresses);
             let next = |used: &BTreeSet<IpAddr>| {
                 let is_wanted = |address: &IpAddr, from, to: Owner| {
                     Some(from) == own
                         && able.contains(&to.node)
                         && settled.contains(address)
                         && !used.contains(address)
-                        && !offered.contains(&(*address, to))
+                        && (gathers || !offered.contains(&(*address, to)))
                 };
                 self.replica.read(|state| next_move(state, &self.list.get(), is_wanted))
             };
@@ -687,12 +689,30 @@ fn takers(state: &State, group: &AddressGroup) -> Vec<Owner> {
     if takers.iter().any(|taker| owners.contains(taker)) {
         takers.retain(|taker| owners.contains(taker));
     }
+    if gathers_addresses(state) {
+        takers.sort_by_cached_key(|taker| {
+            let addresses = state.public_addresses().filter(|(_, owner)| owner == taker).count();
+            (Reverse((serves_a_share(state, *taker), addresses)), taker.node)
+        });
+        return takers;
+    }
     takers.sort_by_cached_key(|taker| {
         let addresses = state.public_addresses().filter(|(_, owner)| owner == taker).count();
         let is_preferred = group.preferred_node == Some(taker.node);
         (Reverse((is_preferred, shares_of(state, *taker, group))), addresses, taker.node)
     });
     takers
+}
+
+/// Whether all nodes are active, but a share that needs one serving node has clients or handles. The other
+/// nodes refuse its clients, so the addresses have to stay together, above all in a failover.
+fn gathers_addresses(state: &State) -> bool {
+    let awaits_clients = state.located_shares().next().is_some() && state.disconnected_len() > 0;
+    (state.shares().next().is_some() || awaits_clients) && are_all_active(state)
+}
+
+fn serves_a_share(state: &State, owner: Owner) -> bool {
+    state.shares().any(|(_, serving)| serving == owner)
 }
 
 /// Returns the incarnations that are eligible to hold public addresses.
@@ -731,6 +751,13 @@ pub fn next_move(
     is_wanted: impl Fn(&IpAddr, Owner, Owner) -> bool,
 ) -> Option<(IpAddr, Owner, Owner)> {
     let candidates = are_all_active(state).then(|| candidates(state))?;
+    if gathers_addresses(state) {
+        let to = candidates.into_iter().find(|to| serves_a_share(state, *to))?;
+        return configured.iter().find_map(|PublicAddressConfig { address, .. }| {
+            let from = owner_of(state, address).filter(|from| !serves_a_share(state, *from))?;
+            is_wanted(address, from, to).then_some((*address, from, to))
+        });
+    }
     let count = |of: Owner| state.public_addresses().filter(|(_, owner)| *owner == of).count();
     let moves = configured.iter().filter_map(|PublicAddressConfig { address, preferred_node, .. }| {
         let is_preferred = |owner: Owner| *preferred_node == Some(owner.node.0);
@@ -837,6 +864,35 @@ mod tests {
         assert_eq!(cluster.down(1), [Some(2), Some(3), Some(2)]);
         assert_eq!(cluster.down(3), [Some(2); 3]);
         assert_eq!(cluster.down(2), [None; 3]);
+    }
+
+    #[test]
+    fn active_nodes_keep_their_addresses_together_while_a_share_needs_one_node() {
+        let three = r#"{ address = "192.0.2.10" }, { address = "192.0.2.11" }, { address = "192.0.2.12" }"#;
+        for (is_served, expected) in [(false, [1, 2, 3]), (true, [2, 2, 2])] {
+            let mut cluster = Cluster::new(three);
+            for node in (1..=3).map(NodeId) {
+                let (instance, arbiter) = (Instance(rand::random()), Arbiter::SmbCluster);
+                cluster.apply(&Command::RegisterNode { node, instance, arbiter });
+            }
+            let origin = statedb::Origin { owner: cluster.owner(2), sequence: 1, first_outstanding: 1 };
+            let directories = [statedb::Directory::new("/nas")].into();
+            let request = statedb::Request::ServeShareAt { share: ShareName::new("nas"), directories };
+            let serve = Command::FromSmbServer { origin, request };
+            if is_served {
+                cluster.apply(&serve);
+            }
+            assert_eq!(cluster.settled(), expected.map(Some));
+            assert_eq!(next_move(&cluster.state, &cluster.configured, |_, _, _| true), None);
+
+            cluster.apply(&serve);
+            while let Some((address, from, to)) =
+                next_move(&cluster.state, &cluster.configured, |_, _, _| true)
+            {
+                cluster.apply(&transfer(&address, from, to));
+            }
+            assert_eq!(cluster.settled(), [Some(2); 3]);
+        }
     }
 
     #[test]

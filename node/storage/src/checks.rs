@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use proto::pb::ops::v1::Finding;
-use statedb::{Arbiter, NodeId, ShareName, State, Step, StorageState};
+use statedb::{NodeId, ShareName, State, Step, StorageState};
 use support::health_warning::{Effect, Kind, Topic};
 use support::mounts::{Mount, Mounts};
 use support::os;
@@ -154,13 +154,6 @@ impl Storage {
         of_driver: &mut Vec<Finding>,
     ) -> Vec<Finding> {
         let SharesOnStorage { recognised, volumes, automounted } = found;
-        let replica = &self.context.replica;
-        let own = replica.read(|state| Some(state.node(replica.id())?.arbiter));
-        let incoherent = recognised.iter().filter(|_| own == Some(Arbiter::SmbCluster));
-        let incoherent = BTreeSet::from_iter(incoherent.filter_map(Recognised::incoherent_caches));
-        if !incoherent.is_empty() {
-            return incoherent.into_iter().map(|text| Topic::Fence.finding(text)).collect();
-        }
         let mut others = self.check(recognised, &now.other_hosts, of_driver).await;
         others.extend(self.about_automounts(automounted).await);
         let unfenceable = self.about_volumes(volumes);

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use shim_protocol::paths::{component_matches, fixed_part};
 use statedb::{Directory, ShareName};
 use support::health_warning::Topic;
-use support::mounts::{Mount, Mounts};
+use support::mounts::{KERNEL_FILE_SYSTEMS, Mount, Mounts};
 
 /// The upper limit for `fence_timeout_ms` and `fence_after_ms`. Few clients would wait longer.
 pub(crate) const FENCE_TIMEOUT_MAX_MS: u64 = 120_000;
@@ -23,32 +23,6 @@ const GRACE: Duration = Duration::from_secs(12);
 /// a node is fenced as soon as it is declared down. An administrator who chooses such a short timeout does
 /// not expect machines to pause.
 const TIMEOUT_WITH_GRACE_MIN: Duration = Duration::from_secs(1);
-
-/// File systems that store no data, and so need no fence. A share may contain them, for example in a chroot.
-const KERNEL_FILE_SYSTEMS: &[&str] = &[
-    "binfmt_misc",
-    "bpf",
-    "cgroup",
-    "cgroup2",
-    "configfs",
-    "debugfs",
-    "devpts",
-    "devtmpfs",
-    "efivarfs",
-    "fuse.lxcfs",
-    "fusectl",
-    "hugetlbfs",
-    "mqueue",
-    "nfsd",
-    "nsfs",
-    "proc",
-    "pstore",
-    "rpc_pipefs",
-    "securityfs",
-    "selinuxfs",
-    "sysfs",
-    "tracefs",
-];
 
 /// The storage of the protected shares.
 #[derive(Clone, Debug, Deserialize, Serialize)]

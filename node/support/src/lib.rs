@@ -5,6 +5,7 @@
 
 pub mod cgroup;
 pub mod checks;
+pub mod coherence;
 pub mod config;
 pub mod error_chain;
 pub mod files;

@@ -55,6 +55,32 @@ const LOCAL_FILE_SYSTEMS: &[&str] = &[
     "zfs",
 ];
 
+/// File systems that store no data, and so need no fence. A share may contain them, for example in a chroot.
+pub const KERNEL_FILE_SYSTEMS: &[&str] = &[
+    "binfmt_misc",
+    "bpf",
+    "cgroup",
+    "cgroup2",
+    "configfs",
+    "debugfs",
+    "devpts",
+    "devtmpfs",
+    "efivarfs",
+    "fuse.lxcfs",
+    "fusectl",
+    "hugetlbfs",
+    "mqueue",
+    "nfsd",
+    "nsfs",
+    "proc",
+    "pstore",
+    "rpc_pipefs",
+    "securityfs",
+    "selinuxfs",
+    "sysfs",
+    "tracefs",
+];
+
 /// How often the mount table is checked for changes while no client is waiting for it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -70,6 +70,7 @@ impl Smbd {
             directory: b"/srv/data".to_vec(),
             device: 0,
             follows_wide_links: false,
+            bypasses_kernel: false,
         })
     }
 

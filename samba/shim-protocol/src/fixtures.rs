@@ -50,6 +50,7 @@ pub fn requests() -> Vec<Request> {
             directory: b"/srv/data".to_vec(),
             device: 0xFD01,
             follows_wide_links: false,
+            bypasses_kernel: false,
         },
         Request::Relaxed { tree_id: 9 },
         Request::LeaveShare { tree_id: 9 },

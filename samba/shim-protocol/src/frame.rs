@@ -195,6 +195,8 @@ pub enum Request {
         /// Whether clients can follow symbolic links out of the directory without the shim sending another
         /// `EnterShare`.
         follows_wide_links: bool,
+        /// Whether a VFS module reaches the storage without a mount, so that `directory` is no local path.
+        bypasses_kernel: bool,
     },
     /// Reports that the share of a tree connect has the option `holdfast:durability = relaxed`. It is sent
     /// before the first CREATE in that tree connect. The tree connect stays `relaxed` even if `smb.conf`
@@ -718,7 +720,7 @@ messages!(Request {
     0x28 => LoggingOn,
     0x29 => Deleting { file },
     0x30 => TreeConnect { tree_id, share, is_home, is_smb1 },
-    0x31 => EnterShare { tree_id, directory, device, follows_wide_links },
+    0x31 => EnterShare { tree_id, directory, device, follows_wide_links, bypasses_kernel },
     0x32 => LeaveShare { tree_id },
     0x33 => Relaxed { tree_id },
 });

@@ -12,8 +12,8 @@
 //! name, so two nodes that served shares of the same name would mount the same volume. Second, different
 //! paths may lead to the same files.
 //!
-//! The servers of a Samba cluster see each other's opens, so they need no serving node and never ask for one.
-//! Their opens are stored in the same tables as those of separate servers.
+//! The servers of a Samba cluster see each other's opens, so they ask for a serving node only where the
+//! storage is not coherent. Their opens are stored in the same tables as those of separate servers.
 
 use std::collections::BTreeSet;
 

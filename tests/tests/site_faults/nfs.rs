@@ -104,7 +104,7 @@ fn a_pair_on_nfs_keeps_its_handles_and_the_survivor_can_edit_at_once() {
 }
 
 #[test(Samba, Ctdb, Networks, Linux("current"), Packages(&["nfs-kernel-server"]), Manual, Alone)]
-fn all_nodes_active_on_nfs_are_refused_by_init_and_a_later_share_is_not_protected() {
+fn all_nodes_active_on_nfs_are_refused_by_init_and_a_later_share_has_one_serving_node() {
     in_guest("all_nodes_active_on_nfs", async |machines| {
         let refusal = Cluster::start(on_nfs(all_active(), machines)).await.expect_err("init has accepted it");
         assert!(format!("{refusal:#}").contains("share nfs is on NFS"), "{refusal:#}");
@@ -115,6 +115,9 @@ fn all_nodes_active_on_nfs_are_refused_by_init_and_a_later_share_is_not_protecte
         for smb_conf in (0..3).map(|node| cluster.smbd(node).config_file()) {
             fs::write(&smb_conf, fs::read_to_string(&smb_conf).unwrap() + NFS_SHARE).unwrap();
         }
-        assert!(!cluster.wait_for_warning(0, "share nfs is on NFS").await.unwrap().is_protected);
+        cluster.wait_for_warning(0, "share nfs has files at /mnt/nfs (nfs4)").await.unwrap();
+        let client = Client::new(cluster.credentials());
+        let _served = connect_to_share(cluster, &client, 0, "nfs").await.unwrap();
+        assert_refused(connect_to_share(cluster, &client, 1, "nfs").await, NtStatus::SHARE_UNAVAILABLE);
     });
 }

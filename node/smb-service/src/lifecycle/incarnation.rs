@@ -97,8 +97,9 @@ impl Incarnation {
                 let (share, client) = (share_of(share), connection.client_address());
                 return Ok(self.tree_connect(connect(tree_id), &share, client, is_home, is_smb1).await?);
             }
-            Request::EnterShare { tree_id, ref directory, device, follows_wide_links } => {
-                let root = root_of(directory, device, follows_wide_links);
+            Request::EnterShare { tree_id, ref directory, device, follows_wide_links, bypasses_kernel } => {
+                let root =
+                    Root { follows_wide_links, ..root_of(process, directory, device, bypasses_kernel) };
                 return Ok(self.enter_share(connect(tree_id), &root).await?);
             }
             Request::Relaxed { tree_id } => {
@@ -257,9 +258,15 @@ impl Incarnation {
 }
 
 /// Converts the fields of a [`Request::EnterShare`]. The shim sends the device number 0 if it is unknown.
-fn root_of(directory: &[u8], device: u64, follows_wide_links: bool) -> Root {
+fn root_of(process: u32, directory: &[u8], device: u64, bypasses_kernel: bool) -> Root {
     let directory = Directory::new(&String::from_utf8_lossy(directory));
-    Root { directory, device: (device != 0).then_some(device), follows_wide_links }
+    Root {
+        directory,
+        device: (device != 0).then_some(device),
+        follows_wide_links: false,
+        bypasses_kernel,
+        process,
+    }
 }
 
 fn share_of(name: &[u8]) -> ShareName {

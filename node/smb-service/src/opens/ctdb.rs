@@ -114,7 +114,7 @@ impl Coordination for Ctdb {
     }
 
     fn gate_policy(&self) -> Box<dyn GatePolicy> {
-        Box::new(AnyNode)
+        Box::new(AnyNode::default())
     }
 
     fn is_settled(&self, open: DurableFileId, applied: u64) -> BoxFuture<'_, bool> {

@@ -97,7 +97,13 @@ impl Smbd {
         let connect =
             Request::TreeConnect { tree_id: 1, share: share.into(), is_home: false, is_smb1: false };
         let directory = format!("/{share}").into();
-        let enter = Request::EnterShare { tree_id: 1, directory, device: 0, follows_wide_links: false };
+        let enter = Request::EnterShare {
+            tree_id: 1,
+            directory,
+            device: 0,
+            follows_wide_links: false,
+            bypasses_kernel: false,
+        };
         let has_entered =
             self.ask(connect).await == Reply::Proceed && self.ask(enter).await == Reply::Proceed;
         let mut idle_ms = 0;

@@ -303,6 +303,7 @@ fn ask_for(conn: Conn, directory: &[u8], device: u64) -> Option<Reply> {
         directory: directory.into(),
         device,
         follows_wide_links: conn.follows_wide_links() && conn.bypasses_kernel(),
+        bypasses_kernel: conn.bypasses_kernel(),
     };
     connection::ask(&request)
 }

@@ -126,6 +126,7 @@ impl Share {
                 directory: b"/".into(),
                 device: 0,
                 follows_wide_links: true,
+                bypasses_kernel: false,
             });
             if reply != Some(Reply::Proceed) {
                 ask(Request::LeaveShare { tree_id });

@@ -313,7 +313,7 @@ impl ShareJob {
     }
 
     fn mount_in<'a>(&self, mounts: &'a Mounts) -> Option<&'a Mount> {
-        mounts.lasting_of(&self.directory).filter(|_| !has_storage_module(&self.section))
+        mounts.lasting_of(&self.directory).filter(|_| !self.section.bypasses_kernel())
     }
 
     /// Replaces the share's directory with the path to which `smbd` has resolved its symbolic links.
@@ -454,10 +454,6 @@ impl ShareJob {
             may_get_volume: self.may_be_mount_point,
         })
     }
-}
-
-fn has_storage_module(section: &ShareSection) -> bool {
-    ["ceph", "ceph_new", "glusterfs"].iter().any(|module| section.has_module(module))
 }
 
 fn errno_of(result: &Rehearsed) -> Option<Errno> {

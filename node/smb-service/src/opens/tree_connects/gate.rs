@@ -15,12 +15,12 @@ use std::time::Duration;
 
 use cluster::proposer::{Proposer, RequestError};
 use cluster::replica::Replica;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, ready};
 use parking_lot::{Mutex, MutexGuard};
 use statedb::{Directory, NodeId, Owner, ShareName, State, StorageState};
 use support::checks::Probe;
 use support::health_warning::Topic;
-use support::mounts::MountTable;
+use support::mounts::{MountTable, Mounts};
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -43,6 +43,10 @@ pub(crate) struct Root {
     pub device: Option<u64>,
     /// Whether clients can follow links out of the directory.
     pub follows_wide_links: bool,
+    /// Whether a VFS module reaches the storage without a mount, so that the directory is no local path.
+    pub bypasses_kernel: bool,
+    /// The process of `smbd` in whose mount table the directory is.
+    pub process: u32,
 }
 
 /// The decision about a tree connect.
@@ -89,6 +93,14 @@ pub(crate) trait GatePolicy: Debug + Send + Sync {
         share: &'a ShareName,
         root: &'a Root,
     ) -> BoxFuture<'a, Result<GateDecision, RequestError>>;
+
+    /// Notes the shares into which an earlier run of this sidecar has admitted clients.
+    fn resume(&self, _entered: BTreeSet<ShareName>) {}
+
+    /// Performs the part of [`Gate::wrongly_entered`] that depends on the topology.
+    fn wrongly_entered<'a>(&'a self, _: &'a Gate, _: &'a Mounts) -> BoxFuture<'a, BTreeSet<ShareName>> {
+        Box::pin(ready(BTreeSet::new()))
+    }
 
     /// Performs the part of [`Gate::release`] that depends on the topology.
     fn release<'a>(
@@ -148,6 +160,7 @@ impl Gate {
         // run.
         let drain = opens.replica.read(|state| drain_of(state, opens.replica.id()));
         let emptied = drain.filter(|_| tree_connects.processes().is_empty());
+        policy.resume(tree_connects.entered().cloned().collect());
         Self {
             empties_for: AtomicU64::new(emptied.unwrap_or_default()),
             has_left_shares: watch::Sender::new(drain.is_some()),
@@ -258,6 +271,12 @@ impl Gate {
             }
         }
         self.policy.enter(self, share, root).await
+    }
+
+    /// Returns the shares whose clients must leave this node, because the gate would not admit them any more.
+    /// `mounts` are those of `smbd`.
+    pub(crate) async fn wrongly_entered(&self, mounts: &Mounts) -> BTreeSet<ShareName> {
+        self.policy.wrongly_entered(self, mounts).await
     }
 
     /// Reports that a tree connect is refused, because placing the orphans of these shares takes too long.
