@@ -4,6 +4,8 @@
 //! not parse `smb.conf` itself, because testparm already resolves includes, defaults and the share options in
 //! `[global]`.
 
+mod access;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -227,6 +229,8 @@ pub struct ShareSection {
     pub is_declared_coherent: bool,
     /// Whether no user may write.
     pub is_read_only: bool,
+    /// The options that say who may use the share and with which rights, one per line.
+    pub access_rules: String,
 }
 
 impl ShareSection {
@@ -558,6 +562,7 @@ impl TestparmOutput {
             maps_file_ids: modules.iter().any(|name| FILE_ID_MODULES.contains(&name.as_str())),
             is_available: self.parameter(section, "available") != yes_or_no(false),
             refusals: self.refusals(section),
+            access_rules: self.access_rules(section, &modules),
             untried_options: self.untried_options(section, &modules),
             admits_guests: self.is_set(section, "guest ok"),
             has_preexec: !self.parameter(section, "root preexec").is_empty(),

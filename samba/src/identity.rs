@@ -110,6 +110,23 @@ impl Tools {
         Ok(self.ask("pdbedit", &["--list", "--smbpasswd-style"])?.lines().filter_map(account).collect())
     }
 
+    /// The entries of each share's ACL, one per line.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `sharesec` cannot be run, fails or times out.
+    pub fn share_acls(&self) -> Result<BTreeMap<String, String>, CommandError> {
+        let mut acls = Vec::<(String, String)>::new();
+        for line in self.ask("sharesec", &["--view-all"])?.lines() {
+            if let Some(share) = line.strip_prefix('[').and_then(|line| line.strip_suffix(']')) {
+                acls.push((share.to_owned(), String::new()));
+            } else if let Some((_, acl)) = acls.last_mut().filter(|_| line.starts_with("ACL:")) {
+                acl.extend([line, "\n"]);
+            }
+        }
+        Ok(acls.into_iter().collect())
+    }
+
     /// Whether the machine's own user database has a user who is not disabled.
     ///
     /// # Errors

@@ -87,6 +87,7 @@ topics! {
     Share "share" Refutes[Share];
     Waiting "waiting" Refutes[Storage];
     ShareDiffers "share-differs" Refutes[Match];
+    Access "access" Refutes[Match];
     SambaOptions "samba-options" Refutes[Match];
     Negotiate "negotiate" Refutes[Match];
     Identity "identity" Refutes[Match];

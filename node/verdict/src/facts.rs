@@ -48,12 +48,14 @@ pub fn compare<'a>(nodes: impl IntoIterator<Item = (u64, &'a [Facts])>) -> Vec<D
 }
 
 /// The differences between a remote node and the main site that matter once a share has moved: those in the
-/// accounts, to which the owners and ACLs of the copied files refer. The storage differs by design.
+/// access rules, and in the accounts, to which the owners and ACLs of the copied files refer. The storage
+/// differs by design.
 pub fn compare_remote<'a>(
     main: impl IntoIterator<Item = (u64, &'a [Facts])>,
     remote: (u64, &'a [Facts]),
 ) -> Vec<Difference> {
-    let is_of_accounts = |id: &str| [Topic::Identity, Topic::Users].iter().any(|topic| topic.id() == id);
+    let is_of_accounts =
+        |id: &str| [Topic::Identity, Topic::Users, Topic::Access].iter().any(|topic| topic.id() == id);
     let reference = main.into_iter().find(|(_, facts)| facts.iter().any(|kind| is_of_accounts(&kind.id)));
     let mut differences = compare(reference.into_iter().chain([remote]));
     differences.retain(|difference| is_of_accounts(&difference.finding.id));
@@ -107,7 +109,7 @@ fn compare_kind(of_nodes: &BTreeMap<u64, &Facts>) -> Vec<Difference> {
             let finding = Finding { text, id, node_ids, shares, ..Finding::default() };
             let nodes = of_nodes.keys().copied().collect();
             let absent = are_empty.then(|| subject.clone());
-            let is_of_smb_conf = lists_shares(kind);
+            let is_of_smb_conf = lists_shares(kind) || kind.id == Topic::Access.id();
             found.push(Difference {
                 kind: kind.what.clone(),
                 nodes,

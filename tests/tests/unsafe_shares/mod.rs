@@ -1,5 +1,6 @@
 //! What is known to be unsafe is not served.
 
+mod access;
 mod coherence;
 
 use crate::prelude::*;

@@ -6,6 +6,7 @@
 //! each other. Some of these settings are already tested by rehearsals. If such a setting differs between
 //! nodes, the difference is reported only as information, which helps to explain a failed rehearsal.
 
+mod access;
 mod domain;
 mod empty_server;
 mod starvation;
@@ -165,6 +166,7 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
         directories.iter().find_map(|directory| lack_of_space(directory, needed)).into()
     });
 
+    access::start(&tools, &samba.smb_conf, shares, context, stop);
     empty_server::start(samba, shares, context, stop);
 
     let shares = Arc::clone(shares);
@@ -254,6 +256,7 @@ fn facts_of_options(
         PATH_VARIABLES.facts(protected.iter().map(|share| (&share.name, variables_in_path(share)))),
         UNTRIED_OPTIONS.facts(protected.iter().map(|share| (&share.name, &share.untried_options))),
     ];
+    facts.push(access::rules(config, protected));
     facts.extend(pam_rules(config));
     facts
 }

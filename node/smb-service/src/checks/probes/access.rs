@@ -1,0 +1,114 @@
+//! Lets the nodes compare who may use each share. A rule that only one node has is gone after a failover.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use proto::pb::ops::v1::Facts;
+use samba::config::{SambaConfig, ShareSection};
+use samba::identity::Tools;
+use statedb::ShareName;
+use support::error_chain::chain;
+use support::health_warning::{Kind, Topic};
+use support::survey::Found;
+use tokio_util::sync::CancellationToken;
+
+use crate::context::Context;
+use crate::installation::shares::Shares;
+
+const RULES: Kind = Kind {
+    topic: Topic::Access,
+    what: "an access rule of share",
+    advice: "a failover would change who may do what, so make it the same on all file servers",
+    is_of_shares: true,
+    is_complete: false,
+};
+const ACL: Kind = Kind {
+    what: "the ACL of share",
+    advice: "a failover would change who may do what, so set the same one with `sharesec` on all file servers",
+    ..RULES
+};
+
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// The rules in `smb.conf`, and in the local files to which it refers. Names of users appear only as
+/// checksums, because a voter receives these facts too.
+pub(super) fn rules(config: &SambaConfig, protected: &[&ShareSection]) -> Facts {
+    let groups = local_groups(&fs::read_to_string("/etc/group").unwrap_or_default());
+    let map = config.logon_options.iter().find(|(option, _)| *option == "username map");
+    let map = map.and_then(|(_, file)| fs::read(file).ok()).map(|text| {
+        let text = String::from_utf8_lossy(&text);
+        let rules =
+            text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(['#', ';']));
+        format!("a username map with the checksum {:08x}\n", checksum(rules))
+    });
+    RULES.facts(protected.iter().map(|share| {
+        let members = share.named_groups().into_iter().filter_map(|name| {
+            Some(format!("members of {name} in /etc/group with the checksum {:08x}\n", groups.get(name)?))
+        });
+        let lines = [share.access_rules.clone()].into_iter().chain(members).chain(map.clone());
+        (&share.name, String::from_iter(lines))
+    }))
+}
+
+/// The checksum of the members of each group in group(5).
+fn local_groups(text: &str) -> BTreeMap<String, u32> {
+    let group = |line: &str| {
+        let [name, _, _, members] = Vec::from_iter(line.split(':'))[..] else { return None };
+        let mut members = Vec::from_iter(members.split(','));
+        members.sort_unstable();
+        Some((name.to_lowercase(), checksum(members.into_iter())))
+    };
+    text.lines().filter_map(group).collect()
+}
+
+fn checksum<'a>(lines: impl Iterator<Item = &'a str>) -> u32 {
+    crc32fast::hash(Vec::from_iter(lines).join("\n").as_bytes())
+}
+
+/// Starts the probe for the ACLs of the shares. Only separate servers have a `share_info.tdb` each.
+pub(super) fn start(
+    tools: &Tools,
+    smb_conf: &Path,
+    shares: &Arc<Shares>,
+    context: &Context,
+    stop: &CancellationToken,
+) {
+    if shares.config().clustering.is_some() {
+        return;
+    }
+    let (tools, smb_conf, shares) = (tools.clone(), smb_conf.to_owned(), Arc::clone(shares));
+    let database = Path::new(&shares.config().global("state directory")).join("share_info.tdb");
+    let mut last = None;
+    context.survey.start(Topic::Access, INTERVAL, stop, move || {
+        let changed_at =
+            || [&smb_conf, &database].map(|file| fs::metadata(file).and_then(|it| it.modified()).ok());
+        // On a standby, the files may be on storage that another node has. `sharesec` would create them.
+        if changed_at().contains(&None) {
+            return Found::default();
+        }
+        last.take_if(|(known, _)| *known != changed_at());
+        let read = || (changed_at(), tools.share_acls());
+        match &last.get_or_insert_with(read).1 {
+            Ok(acls) => {
+                let acls = acls.iter().map(|(share, acl)| (ShareName::new(share), acl));
+                let acls = acls.filter(|(share, _)| !shares.is_named_unprotected(share));
+                Found { facts: vec![ACL.facts(acls)], ..Found::default() }
+            }
+            Err(error) => {
+                let text = format!("the ACLs of its shares cannot be compared: {}", chain(error));
+                last = None;
+                Some(Topic::Untried.finding(text)).into()
+            }
+        }
+    });
+}
+
+#[test]
+fn only_the_members_of_a_group_count() {
+    let staff = |line| local_groups(line)["staff"];
+    assert_eq!(staff("staff:x:50:ann,bob"), staff("Staff:*:51:bob,ann"));
+    assert_ne!(staff("staff:x:50:ann,bob"), staff("staff:x:50:ann"));
+}

@@ -1,0 +1,45 @@
+//! An access rule that only one server has. No client is connected, so no rehearsal could notice it.
+
+use std::process::Command;
+
+use crate::prelude::*;
+
+async fn assert_red(cluster: &mut Cluster, text: &str) {
+    let is_named = |status: &StatusResponse| {
+        status.findings.iter().any(|found| found.id == "access" && found.text.contains(text))
+    };
+    assert!(!cluster.wait_until(text, 0, is_named).await.unwrap().is_protected);
+    let status = cluster.holdfast(0, &["status"]).output().unwrap();
+    assert_eq!(status.status.code(), Some(2), "{}", String::from_utf8_lossy(&status.stdout));
+}
+
+/// The control is the same rule on both servers, however it is spelt.
+#[test(Samba, Long)]
+async fn a_rule_on_one_server_of_the_pair_ends_the_green_status() {
+    let mut cluster = start_cluster().await;
+    cluster.wait_for_protection(0).await.unwrap();
+    for (section, rule, same) in [
+        (SHARE, "valid users = bin, daemon", "valid users = Daemon bin"),
+        ("global", "hosts deny = 203.0.113.", "deny hosts = 203.0.113."),
+    ] {
+        cluster.smbd(0).configure(&format!("[{section}]\n{rule}\n")).unwrap();
+        assert_red(&mut cluster, rule).await;
+        cluster.smbd(1).configure(&format!("[{section}]\n{same}\n")).unwrap();
+        cluster.wait_for_protection(0).await.unwrap();
+    }
+}
+
+#[test(Samba, Long)]
+async fn the_acl_of_a_share_on_one_of_the_separate_servers_ends_the_green_status() {
+    let mut cluster = Cluster::start(separate()).await.unwrap();
+    cluster.wait_for_protection(0).await.unwrap();
+    let restrict = |cluster: &Cluster, node| {
+        let mut sharesec = Command::new(cluster.site().tools().program("sharesec").unwrap());
+        sharesec.args([SHARE, "--replace", "S-1-5-11:ALLOWED/0/FULL", "--configfile"]);
+        assert!(sharesec.arg(cluster.smbd(node).config_file()).status().unwrap().success());
+    };
+    restrict(&cluster, 0);
+    assert_red(&mut cluster, "S-1-5-11").await;
+    (1..3).for_each(|node| restrict(&cluster, node));
+    cluster.wait_for_protection(0).await.unwrap();
+}
