@@ -287,7 +287,7 @@ impl ShareSection {
 /// An unprotected share through which clients can reach the files of a protected share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
 #[display(
-    "the unprotected share [{unprotected}] may have files in common with [{protected}], so its clients can change them at another node without breaking a lease"
+    "the unprotected share [{unprotected}] may have files in common with [{protected}], so only the node that serves [{protected}] admits its clients, and their changes there are not synced"
 )]
 pub struct Overlap<'a> {
     unprotected: &'a ShareName,

@@ -324,7 +324,11 @@ impl Mounts {
                 }
             }
         }
-        ways.iter().map(|way| Directory::new(way)).collect()
+        // Two mounts of one export can have different device numbers, and each shows its own top as `/`.
+        let on_servers = ways.iter().flat_map(|way| {
+            self.with_files_of(way.as_ref()).filter_map(|mount| mount.on_server(&Directory::new(way)))
+        });
+        ways.iter().map(|way| Directory::new(way)).chain(on_servers).collect()
     }
 }
 
@@ -351,6 +355,14 @@ impl Mount {
     #[must_use]
     pub fn is_cephfs(&self) -> bool {
         ["ceph", "fuse.ceph-fuse"].contains(&self.file_system.as_str())
+    }
+
+    /// For a source of the form `SERVER:/PATH`, names the part of `directory` that is in this mount as the
+    /// server knows it. No local path begins like the result.
+    fn on_server(&self, directory: &Directory) -> Option<Directory> {
+        let (server, path) = self.source.split_once(":/").filter(|_| !self.is_local_disk())?;
+        let top = Directory::new(&format!("//servers/{server}:/{path}"));
+        Some(moved(if self.point.contains(directory) { directory } else { &self.point }, &self.point, &top))
     }
 
     /// Converts a path at or below the mount point into the corresponding path from the root of the mounted
@@ -423,6 +435,25 @@ mod tests {
         assert_ways("/mnt/with space", &["/mnt/with space", "/srv/x/data"]);
         assert_ways("/home/ann", &["/home/ann", "/srv/all/home/ann"]);
         assert_ways("/", &["/"]);
+    }
+
+    #[test]
+    fn two_mounts_of_one_export_have_files_in_common() {
+        let mounts = Mounts::parse(
+            b"1 0 0:1 / /all rw - nfs4 nas:/export rw\n\
+              2 0 0:2 / /srv/team rw - nfs4 nas:/export/team rw\n\
+              3 0 0:3 / /other rw - nfs4 backup:/export rw",
+        );
+        for (one, other, expected) in [
+            ("/all/team/docs", "/srv/team/docs", true),
+            ("/all/team/docs", "/srv", true),
+            ("/all/team/docs", "/srv/team/mail", false),
+            ("/all", "/other", false),
+        ] {
+            let [ones, others] = [one, other].map(|path| mounts.ways_to(&Directory::new(path)));
+            let meet = ones.iter().any(|one| others.iter().any(|other| one.overlaps(other)));
+            assert_eq!(meet, expected, "{ones:?} {others:?}");
+        }
     }
 
     #[test]

@@ -168,8 +168,8 @@ pub enum Request {
     },
     /// Reports that Samba has admitted a client to a file share, but has not accessed the share's storage
     /// yet. If the reply is [`Reply::Proceed`], the tree connect lasts until the process sends
-    /// [`Request::LeaveShare`]. If it is [`Reply::UnprotectedShare`], the process sends no further requests
-    /// about this tree connect.
+    /// [`Request::LeaveShare`]. If it is [`Reply::UnprotectedShare`], the process goes on with
+    /// [`Request::EnterUnprotected`].
     TreeConnect {
         /// The TreeId, which is the key of the tree connect's record.
         tree_id: u32,
@@ -197,6 +197,29 @@ pub enum Request {
         follows_wide_links: bool,
         /// Whether a VFS module reaches the storage without a mount, so that `directory` is no local path.
         bypasses_kernel: bool,
+    },
+    /// Asks whether a client of a protected share may open a file that has several hard links, and so may
+    /// also be in a share that another node serves.
+    EnterFile {
+        /// The TreeId.
+        tree_id: u32,
+        /// The key of the file in `locking.tdb`.
+        file: [u8; 24],
+    },
+    /// Like [`Request::EnterShare`] or [`Request::EnterFile`], for an unprotected share. The reply is
+    /// [`Reply::UnprotectedShare`] if no protected share has these files. After any other reply, the tree
+    /// connect lasts until the process sends [`Request::LeaveShare`].
+    EnterUnprotected {
+        /// The TreeId.
+        tree_id: u32,
+        /// The name of the share.
+        share: Vec<u8>,
+        /// The share's root, or the directory to which a wide link leads.
+        directory: Vec<u8>,
+        /// Whether a VFS module reaches the storage without a mount.
+        bypasses_kernel: bool,
+        /// The key of a file that has several hard links, if the request is about one.
+        file: Option<[u8; 24]>,
     },
     /// Reports that the share of a tree connect has the option `holdfast:durability = relaxed`. It is sent
     /// before the first CREATE in that tree connect. The tree connect stays `relaxed` even if `smb.conf`
@@ -499,8 +522,8 @@ pub enum Reply {
     ///
     /// In reply to [`Request::Deleting`], it means that the file must stay.
     Skip,
-    /// The reply to a [`Request::TreeConnect`] for a share that Holdfast does not protect. The client enters
-    /// the share without passing the gate.
+    /// The reply to a [`Request::TreeConnect`] for a share that Holdfast does not protect. The client passes
+    /// the gate only where it reaches the files of a protected share.
     UnprotectedShare,
     /// A [`Request::Relaxed`] or [`Request::Changing`] was not recorded, so the process must sync each change
     /// before acknowledging it.
@@ -723,6 +746,8 @@ messages!(Request {
     0x31 => EnterShare { tree_id, directory, device, follows_wide_links, bypasses_kernel },
     0x32 => LeaveShare { tree_id },
     0x33 => Relaxed { tree_id },
+    0x69 => EnterFile { tree_id, file },
+    0x6A => EnterUnprotected { tree_id, share, directory, bypasses_kernel, file },
 });
 
 messages!(Reply {

@@ -59,6 +59,8 @@ async fn a_write_through_a_hard_link_in_another_share_costs_the_handle() {
         for open in &opens {
             other.write(open.path(), NEW).await;
         }
+        // While this client stays, the two shares belong to its node.
+        other.tree.disconnect().await.unwrap();
 
         scene.node = survivor;
         let client = scene.again(&client).await;

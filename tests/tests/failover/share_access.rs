@@ -84,44 +84,6 @@ async fn enter_when_free(session: &Session, share: &str) -> Tree {
     wait::until!(session.tree_connect(share).await, "the move of {share}")
 }
 
-/// A hard-linked file can be in two shares that have no directory in common. Two `smbd`s can then each grant
-/// write caching on that file. The cluster reports the conflict, and the second open is granted without
-/// protection. Holdfast cannot refuse the second open, because its CREATE may already have truncated the
-/// file.
-#[test(Samba, Long)]
-async fn two_nodes_do_not_both_grant_a_durable_open_of_a_file_with_two_names() {
-    use harness::smb_client::CreateDisposition::{Open, Overwrite, OverwriteIf, Supersede};
-    let cluster = Cluster::start(with_share_apart(SECOND_SHARE)).await.unwrap();
-    let site = cluster.site();
-    let file = "file";
-    make_file(&site.share_dir().join(file), "");
-    std::fs::hard_link(site.share_dir().join(file), site.dir_of_share_apart(SECOND_SHARE).join(file))
-        .unwrap();
-    let (_session, first) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
-    let second = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
-    let second = second.tree_connect(&second_share(&cluster, 1)).await.unwrap();
-
-    let held = first.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
-    for disposition in [Open, Supersede, Overwrite, OverwriteIf] {
-        let open =
-            second.create(CreateRequest { disposition, ..CreateRequest::durable_v2_with_lease("file") });
-        let open = open.await.unwrap();
-        assert!(!open.is_durable(), "{disposition:?}");
-        open.close().await.unwrap();
-    }
-    assert_eq!(cluster.status(1).await.unwrap().conflicts_refused, 8, "each grant, and its retry");
-
-    // Without a conflict, both nodes grant opens.
-    second.create(CreateRequest::durable_v2_with_lease("another file")).await.unwrap();
-    held.close().await.unwrap();
-    wait::until!(
-        cluster.opens(1).await.unwrap().iter().all(|open| *open.description.path != *"file"),
-        "the commit of the CLOSE"
-    );
-    assert!(second.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap().is_durable());
-    assert_eq!(cluster.status(1).await.unwrap().conflicts_refused, 8);
-}
-
 /// Starts a cluster with two shares. Its timeouts are long enough for a sidecar to be restarted, even on a
 /// busy machine.
 async fn cluster_with_two_shares(have_one_directory: bool) -> Cluster {

@@ -2,6 +2,7 @@
 
 mod access;
 mod coherence;
+mod common_files;
 
 use crate::prelude::*;
 

@@ -45,6 +45,8 @@ pub(crate) struct Shares {
     smb_conf: PathBuf,
     /// Shares that are not protected, including `IPC$`.
     unprotected: BTreeSet<ShareName>,
+    /// The share with the DFS links.
+    dfs: Option<ShareName>,
     problems: Arc<Problems>,
     saved: SavedOptions,
     known: Mutex<Known>,
@@ -114,6 +116,7 @@ impl Shares {
             testparm: config.testparm.clone(),
             smb_conf: config.smb_conf.clone(),
             unprotected: config.unprotected(),
+            dfs: config.dfs.as_ref().map(|dfs| ShareName::new(&dfs.share)),
             problems,
             saved: SavedOptions::new(config, &first),
             known: Mutex::new(Known::new(first)),
@@ -148,6 +151,11 @@ impl Shares {
     /// Whether this exact name is listed as unprotected. The share's `smb.conf` section is not considered.
     pub(crate) fn is_named_unprotected(&self, share: &ShareName) -> bool {
         self.unprotected.contains(share)
+    }
+
+    /// Whether this is the share with the DFS links.
+    pub(crate) fn is_of_dfs(&self, share: &ShareName) -> bool {
+        self.dfs.as_ref() == Some(share)
     }
 
     /// How long an exiting process may need to write back its buffers. libcephfs keeps acknowledged writes in
@@ -403,6 +411,7 @@ mod tests {
             testparm,
             smb_conf: dir.path().to_owned(),
             unprotected: [ShareName::new("IPC$"), ShareName::new("scratch")].into(),
+            dfs: None,
             problems: Arc::default(),
             saved: SavedOptions::default(),
             known: Mutex::new(Known { read_at: Some(Instant::now()), ..known }),

@@ -102,6 +102,9 @@ impl Incarnation {
                     Root { follows_wide_links, ..root_of(process, directory, device, bypasses_kernel) };
                 return Ok(self.enter_share(connect(tree_id), &root).await?);
             }
+            Request::EnterFile { .. } | Request::EnterUnprotected { .. } => {
+                return self.reply_about_gate(request, connection).await;
+            }
             Request::Relaxed { tree_id } => {
                 return Ok(self.gate.tree_connects().note_relaxed(connect(tree_id), &self.opens.smbd));
             }
@@ -165,6 +168,27 @@ impl Incarnation {
             _ => return Err(connection.unexpected(request.name(), "a request").into()),
         }
         Ok(Reply::Proceed)
+    }
+
+    /// Handles the requests about files that more than one share can reach.
+    async fn reply_about_gate(
+        &self,
+        request: &Request,
+        connection: &mut SmbdConnection,
+    ) -> Result<Reply, Refused> {
+        let process = connection.pid();
+        Ok(match *request {
+            Request::EnterFile { tree_id, file } => {
+                self.enter_file(TreeConnect { process, tree_id }, file_of(file)).await?
+            }
+            Request::EnterUnprotected { tree_id, ref share, ref directory, bypasses_kernel, file } => {
+                let (connect, share) = (TreeConnect { process, tree_id }, share_of(share));
+                let root = root_of(process, directory, 0, bypasses_kernel);
+                let client = connection.client_address();
+                self.enter_unprotected(connect, &share, client, &root, file.map(file_of)).await?
+            }
+            _ => return Err(Refused::Message),
+        })
     }
 
     /// Handles the requests about pending deletions.

@@ -389,6 +389,7 @@ impl Registrar {
                 journal.clear();
             }
             Journal::of_relaxed(&self.smbd).clear();
+            Journal::of_unprotected(&self.smbd).clear();
         }
         let tree_connects = match reattaches {
             true => self.earlier_tree_connects(hello.main_process).await,

@@ -30,6 +30,9 @@ pub(crate) struct TreeConnects {
     /// the share. The value is the process's first `relaxed` tree connect to the share. Only that one gets a
     /// file in the `Journal`, so that a client cannot fill the run directory by repeating tree connects.
     relaxed: BTreeMap<(u32, ShareName), TreeConnect>,
+    /// The tree connects to unprotected shares that reach the files of a protected share. In `shares`, each
+    /// of them counts as a tree connect to that protected share.
+    unprotected: BTreeSet<TreeConnect>,
 }
 
 /// A tree connect, identified by its process and its TreeId.
@@ -58,6 +61,10 @@ impl TreeConnects {
             Some(journal) => journal.read(main_process, served)?,
             None => Self::from_records(smbd, main_process, served)?,
         };
+        for (connect, share) in Journal::of_unprotected(smbd).read(main_process, &BTreeSet::new())?.shares {
+            this.insert(connect, &share);
+            this.unprotected.insert(connect);
+        }
         let relaxed = Journal::of_relaxed(smbd);
         let entries = relaxed.entries().unwrap_or_else(|error| {
             warn!(%error, path = %relaxed.0.display(), "cannot read which tree connects are relaxed; all count as relaxed until their clients have left");
@@ -143,6 +150,26 @@ impl TreeConnects {
         Reply::Proceed
     }
 
+    /// Records that a tree connect to an unprotected share is about to count as one to `protected`. Returns
+    /// false if a restarted sidecar would not know that.
+    pub(crate) fn note_unprotected(
+        &mut self,
+        connect: TreeConnect,
+        protected: &ShareName,
+        smbd: &SmbdSetup,
+    ) -> bool {
+        self.unprotected.insert(connect);
+        let added = Journal::of_unprotected(smbd).add(connect, protected);
+        added.inspect_err(|error| warn!(%error, run_dir = %smbd.run_dir.display(), "refusing a tree connect: cannot record it in the run directory")).is_ok()
+    }
+
+    /// Undoes [`Self::note_unprotected`] for the tree connects that have ended.
+    fn forget_unprotected(&mut self, has_ended: impl Fn(&TreeConnect) -> bool, smbd: &SmbdSetup) {
+        for connect in self.unprotected.extract_if(.., has_ended) {
+            Journal::of_unprotected(smbd).remove(connect);
+        }
+    }
+
     /// Whether a process uses a share in `relaxed` mode.
     pub(crate) fn is_relaxed(&self, process: u32, share: &ShareName) -> bool {
         self.relaxed.contains_key(&(process, share.clone()))
@@ -223,6 +250,11 @@ impl Journal {
     /// Returns the journal of `relaxed` tree connects, which has one entry per process and share.
     pub(crate) fn of_relaxed(smbd: &SmbdSetup) -> Self {
         Self(smbd.run_dir.join(shim_protocol::PRIVATE_DIR).join("relaxed"))
+    }
+
+    /// Returns the journal of the unprotected tree connects that count as those of a protected share.
+    pub(crate) fn of_unprotected(smbd: &SmbdSetup) -> Self {
+        Self(smbd.run_dir.join(shim_protocol::PRIVATE_DIR).join("unprotected"))
     }
 
     /// Empties the journal, to discard the tree connects of an earlier `smbd`.

@@ -262,6 +262,9 @@ pub(super) unsafe extern "C" fn create_file(
 fn before_open(handle: Handle, wanted: &Wanted, is_requested: bool) -> Result<bool, Status> {
     let Wanted { conn, name, access, .. } = *wanted;
     tree_connect::enter_for(conn, &[name.path()], access & MAY_DELETE != 0)?;
+    if is_requested {
+        tree_connect::enter_linked_file(wanted)?;
+    }
     let is_strict = tree_connect::protection(conn).is_some_and(|share| !share.is_relaxed);
     if is_strict && wanted.may_create() && wanted.file().is_none() {
         sync::note_directory_of(conn, name.path());

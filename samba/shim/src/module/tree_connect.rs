@@ -10,7 +10,8 @@
 //! ```
 //!
 //! Because Samba's own access checks come first, the sidecar never hears of a client that they refuse.
-//! Printer shares have no VFS modules, so they do not pass through the gate.
+//! Printer shares have no VFS modules, so they do not pass through the gate. An unprotected share passes it
+//! only where it has the files of a protected one.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -22,8 +23,9 @@ use std::time::Duration;
 
 use shim_protocol::{Reply, Request};
 
+use super::wanted::Wanted;
 use super::{impersonation, other_mounts, storage_session, sync};
-use crate::abi::smbd::{Conn, Name};
+use crate::abi::smbd::{Conn, FileId, Name};
 use crate::abi::status::{SHARE_UNAVAILABLE, Status};
 use crate::abi::tevent::{Events, Frame};
 use crate::abi::vfs::{self, Handle, Word};
@@ -54,6 +56,8 @@ pub(super) struct Protected {
 /// The progress of a tree connect.
 #[derive(Clone, Copy)]
 enum Gate {
+    UnprotectedConnected,
+    UnprotectedResolvedOnce,
     Unprotected,
     Connected,
     ResolvedOnce,
@@ -66,6 +70,8 @@ struct TreeConnect {
     tree_id: u32,
     share: Vec<u8>,
     gate: Cell<Gate>,
+    /// Whether the sidecar has recorded this tree connect, and so has to learn of its end.
+    is_recorded: Cell<bool>,
     /// Whether the client has opened or renamed any file through this tree connect. Reclaiming a durable
     /// handle does not count as opening a file.
     has_opened: Cell<bool>,
@@ -79,7 +85,8 @@ impl TreeConnect {
         // when it frees the connection.
         let conn = unsafe { conn.kept() };
         TREE_CONNECTS.with(|all| all.borrow_mut().insert(tree_id, conn));
-        Self { tree_id, share, gate: Cell::new(Gate::Unprotected), has_opened: Cell::default() }
+        let (is_recorded, has_opened) = Default::default();
+        Self { tree_id, share, gate: Cell::new(Gate::Unprotected), is_recorded, has_opened }
     }
 
     /// Reports the tree connect to the sidecar, which replies once the share's storage is available.
@@ -90,17 +97,39 @@ impl TreeConnect {
             Request::TreeConnect { tree_id, share, is_home: conn.is_home(), is_smb1: conn.is_smb1() };
         self.gate.set(match connection::ask(&request) {
             Some(Reply::Proceed) => Gate::Connected,
-            Some(Reply::UnprotectedShare) => Gate::Unprotected,
+            Some(Reply::UnprotectedShare) => Gate::UnprotectedConnected,
             refusal => return Err(Unavailable::of(refusal.as_ref())),
         });
+        self.is_recorded.set(matches!(self.gate.get(), Gate::Connected));
         Ok(())
+    }
+
+    /// Asks whether the client of an unprotected share may use `directory`, or a `file` in it.
+    fn enter_unprotected(
+        &self,
+        conn: Conn,
+        directory: &[u8],
+        file: Option<FileId>,
+    ) -> Result<(), Unavailable> {
+        let reply = connection::ask(&Request::EnterUnprotected {
+            tree_id: self.tree_id,
+            share: self.share.clone(),
+            directory: directory.into(),
+            bypasses_kernel: conn.bypasses_kernel(),
+            file: file.map(FileId::key),
+        });
+        if reply == Some(Reply::UnprotectedShare) {
+            return Ok(());
+        }
+        self.is_recorded.set(true);
+        if reply == Some(Reply::Proceed) { Ok(()) } else { Err(Unavailable::of(reply.as_ref())) }
     }
 }
 
 impl Drop for TreeConnect {
     fn drop(&mut self) {
         TREE_CONNECTS.with(|all| all.borrow_mut().remove(&self.tree_id));
-        if !matches!(self.gate.get(), Gate::Unprotected) {
+        if self.is_recorded.get() {
             keeping_errno(|| connection::ask(&Request::LeaveShare { tree_id: self.tree_id }));
         }
     }
@@ -263,7 +292,7 @@ pub(super) fn entered(conn: Conn) -> Result<Option<Protected>, Status> {
     }
     let gate = &connect.gate;
     match gate.get() {
-        Gate::Unprotected => Ok(None),
+        Gate::UnprotectedConnected | Gate::UnprotectedResolvedOnce | Gate::Unprotected => Ok(None),
         Gate::Entered(share) => Ok(Some(share)),
         Gate::Connected | Gate::ResolvedOnce => {
             enter(conn, gate, conn.directory()).map(Some).map_err(|_| SHARE_UNAVAILABLE)
@@ -278,9 +307,9 @@ pub(super) fn entered(conn: Conn) -> Result<Option<Protected>, Status> {
 pub(super) fn enter_for(conn: Conn, parts: &[&CStr], may_move: bool) -> Result<(), Status> {
     /// MAXSYMLINKS of Linux.
     const LINKS_MAX: usize = 40;
-    if entered(conn)?.is_none() || !conn.follows_wide_links() || conn.bypasses_kernel() {
-        return Ok(());
-    }
+    let is_protected = entered(conn)?.is_some();
+    let leads_out = conn.follows_wide_links() && !conn.bypasses_kernel() && !self_fence::is_passive();
+    let Some(connect) = tree_connect_of(conn).filter(|_| leads_out) else { return Ok(()) };
     let root = Path::new(OsStr::from_bytes(conn.directory().to_bytes()));
     let path = parts.iter().fold(root.to_owned(), |path, part| path.join(OsStr::from_bytes(part.to_bytes())));
     // If the path ends in a symbolic link, follow that link and any further ones by hand. `canonicalize`
@@ -293,7 +322,33 @@ pub(super) fn enter_for(conn: Conn, parts: &[&CStr], may_move: bool) -> Result<(
         false => path.parent()?.canonicalize().ok(),
     });
     let Some(directory) = directory.filter(|directory| !directory.starts_with(root)) else { return Ok(()) };
-    let is_served = ask_for(conn, directory.as_os_str().as_bytes(), 0) == Some(Reply::Proceed);
+    let directory = directory.as_os_str().as_bytes();
+    let is_served = match is_protected {
+        true => ask_for(conn, directory, 0) == Some(Reply::Proceed),
+        false => connect.enter_unprotected(conn, directory, None).is_ok(),
+    };
+    if is_served { Ok(()) } else { Err(SHARE_UNAVAILABLE) }
+}
+
+/// Checks that this node may serve the file of a CREATE, if that has a second name. No path shows in which
+/// share the other name is, and only one `smbd` can compare the opens of a file.
+pub(super) fn enter_linked_file(wanted: &Wanted) -> Result<(), Status> {
+    /// FILE_READ_ATTRIBUTES, READ_CONTROL and SYNCHRONIZE, which conflict with no other open.
+    const LOOKS: u32 = 0x80 | 0x2_0000 | 0x10_0000;
+    let (conn, stat) = (wanted.conn, wanted.name.stat());
+    let is_linked = stat.nlink > 1 && stat.mode & libc::S_IFMT == libc::S_IFREG;
+    if !is_linked || wanted.specific_access() & !LOOKS == 0 || self_fence::is_passive() {
+        return Ok(());
+    }
+    let Some(connect) = tree_connect_of(conn) else { return Ok(()) };
+    let file = conn.file_id(&stat);
+    let is_served = match entered(conn)? {
+        Some(_) => {
+            let request = Request::EnterFile { tree_id: connect.tree_id, file: file.key() };
+            connection::ask(&request) == Some(Reply::Proceed)
+        }
+        None => connect.enter_unprotected(conn, conn.directory().to_bytes(), Some(file)).is_ok(),
+    };
     if is_served { Ok(()) } else { Err(SHARE_UNAVAILABLE) }
 }
 
@@ -357,17 +412,25 @@ pub(super) unsafe extern "C" fn realpath<'a>(
         impersonation::note_errno();
     }
     let of_root = handle.conn().filter(|conn| name.path().as_ptr() == conn.directory().as_ptr());
-    let Some((conn, gate)) = of_root.and_then(|conn| Some((conn, gate_of(conn)?))) else { return resolved };
+    let Some((conn, connect)) = of_root.and_then(|conn| Some((conn, tree_connect_of(conn)?))) else {
+        return resolved;
+    };
+    let gate = &connect.gate;
+    let mut admitted = Ok(());
     match (gate.get(), resolved) {
         (Gate::Connected, _) => gate.set(Gate::ResolvedOnce),
-        (Gate::ResolvedOnce, Some(root)) => {
-            if let Err(refusal) = enter(conn, gate, root.path()) {
-                REFUSAL.set(Some(refusal));
-                set_errno(libc::EAGAIN);
-                return None;
-            }
+        (Gate::UnprotectedConnected, _) => gate.set(Gate::UnprotectedResolvedOnce),
+        (Gate::ResolvedOnce, Some(root)) => admitted = enter(conn, gate, root.path()).map(drop),
+        (Gate::UnprotectedResolvedOnce, Some(root)) => {
+            gate.set(Gate::Unprotected);
+            admitted = connect.enter_unprotected(conn, root.path().to_bytes(), None);
         }
         _ => {}
+    }
+    if let Err(refusal) = admitted {
+        REFUSAL.set(Some(refusal));
+        set_errno(libc::EAGAIN);
+        return None;
     }
     resolved
 }

@@ -396,6 +396,7 @@ impl<'a> Plan<'a> {
         let roots_before = self.shares.roots.clone();
         let mut of_shares = self.shares.judge(&here, checks);
         of_shares.findings.extend(about_shares);
+        *self.smbd.gate.rehearsed_roots.lock() = self.shares.rehearsed_roots();
         if self.awaits_reading() {
             shares.read_soon();
         }

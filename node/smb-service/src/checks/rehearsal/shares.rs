@@ -21,6 +21,7 @@ use support::mounts::{Mount, Mounts};
 use support::survey::Found;
 
 use super::job::{Attempt, Job, Urgency};
+use crate::opens::tree_connects::gate::common_files::RehearsedRoot;
 
 /// Lets the nodes compare the identity of the root directory of each share.
 pub const ROOT: Kind = Kind {
@@ -204,6 +205,19 @@ impl ShareJobs {
     /// Whether the storage of some share is unmounted, so that this node counts as a standby.
     pub(super) fn lacks_storage(&self) -> bool {
         self.all.values().any(|share| share.standing == Standing::Absent)
+    }
+
+    /// Where `smbd` has found each share.
+    pub(super) fn rehearsed_roots(&self) -> BTreeMap<ShareName, RehearsedRoot> {
+        let root = |share: &ShareJob| {
+            let described = share.job.answer().filter(|_| share.has_files()).map(root_of).unwrap_or_default();
+            let device = described.lines().find_map(|line| line.strip_prefix(shim_protocol::DEVICE_LINE));
+            RehearsedRoot {
+                directory: Directory::new(&share.directory.to_string_lossy()),
+                device: device.and_then(|number| number.trim().parse().ok()),
+            }
+        };
+        self.all.iter().map(|(name, share)| (name.clone(), root(share))).collect()
     }
 
     /// Returns a share that has no conclusive result yet.

@@ -20,7 +20,7 @@
 
 use cluster::proposer::RequestError;
 use shim_protocol::{Reply, TdbError};
-use statedb::{DurableFileId, ShareName};
+use statedb::{DurableFileId, FileKey, ShareName};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{info, warn};
 
@@ -56,7 +56,7 @@ impl Incarnation {
         // If the reply is anything other than `Proceed`, `smbd` will never report the end of this tree
         // connect, so remove it from the gate now. The gate may already know the tree connect if this sidecar
         // has restarted and has read it from Samba's records.
-        if reply != Reply::Proceed && self.gate.share_of(&connect).is_some() {
+        if reply != Reply::Proceed && self.gate.counted_share_of(&connect).is_some() {
             self.gate.leave(&connect).await?;
         }
         Ok(reply)
@@ -91,7 +91,9 @@ impl Incarnation {
     /// Delays a tree connect until this node is the serving node for the share's directory (`root`), and has
     /// placed the share's orphans in Samba's databases.
     pub(super) async fn enter_share(&self, connect: TreeConnect, root: &Root) -> Result<Reply, RequestError> {
-        let Some(share) = self.gate.share_of(&connect) else { return Ok(reply_to(&GateDecision::Undecided)) };
+        let Some(share) = self.gate.counted_share_of(&connect) else {
+            return Ok(reply_to(&GateDecision::Undecided));
+        };
         let deadline = Instant::now() + self.context.held_max();
         // Become the share's serving node before waiting for its orphans to be placed. An orphan that cannot
         // be placed has to be closed, and only the serving node may do that.
@@ -99,7 +101,7 @@ impl Incarnation {
         // The process may have died while `gate.enter` was waiting for the share. The cleanup after its death
         // then found no share to release. In that case, release the share now, so that this node does not
         // keep it without a client.
-        if self.gate.share_of(&connect).is_none() {
+        if self.gate.counted_share_of(&connect).is_none() {
             self.gate.release([share.clone()].into()).await?;
         }
         if decision != GateDecision::Enter {
@@ -120,6 +122,50 @@ impl Incarnation {
         }
         self.context.history.failovers.admitted();
         Ok(Reply::Proceed)
+    }
+
+    /// Delays the opening of a file with several hard links, until no other node serves it.
+    pub(super) async fn enter_file(
+        &self,
+        connect: TreeConnect,
+        file: FileKey,
+    ) -> Result<Reply, RequestError> {
+        let Some(share) = self.gate.counted_share_of(&connect) else {
+            return Ok(reply_to(&GateDecision::Undecided));
+        };
+        let decision = self.gate.enter_file(&share, file).await?;
+        // As in `enter_share`, the process may have died meanwhile.
+        self.gate.release([share].into()).await?;
+        Ok(reply_to(&decision))
+    }
+
+    /// If a client of the unprotected `share` reaches the files of a protected one, lets it pass the gate as a
+    /// client of that share. Its opens stay unprotected.
+    pub(super) async fn enter_unprotected(
+        &self,
+        connect: TreeConnect,
+        share: &ShareName,
+        client: &str,
+        root: &Root,
+        file: Option<FileKey>,
+    ) -> Result<Reply, RequestError> {
+        let Some(protected) = self.gate.protected_share_at(share, root, file).await else {
+            return Ok(Reply::UnprotectedShare);
+        };
+        if self.gate.counted_share_of(&connect).is_none() {
+            if !self.gate.tree_connects().note_unprotected(connect, &protected, &self.opens.smbd) {
+                return Ok(reply_to(&GateDecision::Undecided));
+            }
+            let _held = self.gate.hold(connect.process);
+            let decision = self.bring_storage(connect, &protected, client).await?;
+            if decision != GateDecision::Enter {
+                return Ok(reply_to(&decision));
+            }
+        }
+        match file {
+            Some(file) => self.enter_file(connect, file).await,
+            None => self.enter_share(connect, root).await,
+        }
     }
 
     /// Waits until the opens of crashed processes can be reclaimed. A client may reconnect before its old

@@ -4,9 +4,10 @@
 //! drained node. The [`GatePolicy`] of the topology does the rest.
 
 pub(crate) mod any_node;
+pub(crate) mod common_files;
 pub(crate) mod serving_node;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::path::Path;
 use std::sync::Arc;
@@ -17,13 +18,14 @@ use cluster::proposer::{Proposer, RequestError};
 use cluster::replica::Replica;
 use futures::future::{BoxFuture, ready};
 use parking_lot::{Mutex, MutexGuard};
-use statedb::{Directory, NodeId, Owner, ShareName, State, StorageState};
+use statedb::{Directory, FileKey, NodeId, Owner, ShareName, State, StorageState};
 use support::checks::Probe;
 use support::health_warning::Topic;
 use support::mounts::{MountTable, Mounts};
 use tokio::sync::watch;
 use tracing::warn;
 
+use self::common_files::RehearsedRoot;
 use super::{Journal, TreeConnect, TreeConnects};
 use crate::HELD_MAX;
 use crate::context::Context;
@@ -94,6 +96,19 @@ pub(crate) trait GatePolicy: Debug + Send + Sync {
         root: &'a Root,
     ) -> BoxFuture<'a, Result<GateDecision, RequestError>>;
 
+    /// Performs the part of [`Gate::enter_file`] that depends on the topology.
+    fn enter_file<'a>(
+        &'a self,
+        gate: &'a Gate,
+        share: &'a ShareName,
+        file: FileKey,
+    ) -> BoxFuture<'a, Result<GateDecision, RequestError>>;
+
+    /// Whether only one node at a time may serve the files of `share` at `root`.
+    fn needs_one_node<'a>(&'a self, _: &'a Gate, _share: &'a ShareName, _: &'a Root) -> BoxFuture<'a, bool> {
+        Box::pin(ready(true))
+    }
+
     /// Notes the shares into which an earlier run of this sidecar has admitted clients.
     fn resume(&self, _entered: BTreeSet<ShareName>) {}
 
@@ -122,6 +137,8 @@ pub(crate) struct Gate {
     mounts: Arc<MountTable>,
     tree_connects: Mutex<TreeConnects>,
     journal: Option<Journal>,
+    /// Where the last rehearsals have found the protected shares.
+    pub(crate) rehearsed_roots: Mutex<BTreeMap<ShareName, RehearsedRoot>>,
     /// The processes whose tree connect waits for the storage.
     held: Mutex<BTreeSet<u32>>,
     policy: Box<dyn GatePolicy>,
@@ -172,6 +189,7 @@ impl Gate {
             opens,
             context: context.clone(),
             mounts,
+            rehearsed_roots: Mutex::default(),
             held: Mutex::default(),
             tree_connects: Mutex::new(tree_connects),
             policy,
@@ -273,6 +291,16 @@ impl Gate {
         self.policy.enter(self, share, root).await
     }
 
+    /// Delays the opening of a file with several hard links, until no other node serves it or the client is
+    /// refused.
+    pub(crate) async fn enter_file(
+        &self,
+        share: &ShareName,
+        file: FileKey,
+    ) -> Result<GateDecision, RequestError> {
+        self.policy.enter_file(self, share, file).await
+    }
+
     /// Returns the shares whose clients must leave this node, because the gate would not admit them any more.
     /// `mounts` are those of `smbd`.
     pub(crate) async fn wrongly_entered(&self, mounts: &Mounts) -> BTreeSet<ShareName> {
@@ -331,6 +359,7 @@ impl Gate {
             journal.remove(*connect);
         }
         let left = self.tree_connects().remove(connect);
+        self.tree_connects().forget_unprotected(|other| other == connect, &self.smbd);
         self.has_left(connect.process, left.into_iter().collect()).await
     }
 
@@ -340,6 +369,7 @@ impl Gate {
             self.tree_connects().of_process(process).for_each(|(connect, _)| journal.remove(*connect));
         }
         let left = self.tree_connects().remove_all(process);
+        self.tree_connects().forget_unprotected(|connect| connect.process == process, &self.smbd);
         self.has_left(process, left).await
     }
 
@@ -376,6 +406,12 @@ impl Gate {
 
     /// The share of a tree connect; `None` if the share is not protected.
     pub(crate) fn share_of(&self, connect: &TreeConnect) -> Option<ShareName> {
+        let is_protected = !self.tree_connects().unprotected.contains(connect);
+        if is_protected { self.counted_share_of(connect) } else { None }
+    }
+
+    /// Like [`Self::share_of`], but for an unprotected share, the protected one whose files it reaches.
+    pub(crate) fn counted_share_of(&self, connect: &TreeConnect) -> Option<ShareName> {
         self.tree_connects().share_of(connect).cloned()
     }
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cluster::proposer::RequestError;
 use futures::future::{BoxFuture, join_all, ready};
 use parking_lot::Mutex;
-use statedb::{ClusterVersion, NodeId, ShareName, State};
+use statedb::{ClusterVersion, FileKey, NodeId, ShareName, State};
 use support::mounts::Mounts;
 use support::os;
 
@@ -123,12 +123,33 @@ impl GatePolicy for AnyNode {
         root: &'a Root,
     ) -> BoxFuture<'a, Result<GateDecision, RequestError>> {
         Box::pin(async move {
-            if needs_one_node(gate, share, root, &mounts_of(root).await) {
+            if self.needs_one_node(gate, share, root).await {
                 return self.one_node.enter(gate, share, root).await;
             }
             self.unserved.lock().insert(share.clone(), Some(root.clone()));
             Ok(GateDecision::Enter)
         })
+    }
+
+    fn enter_file<'a>(
+        &'a self,
+        gate: &'a Gate,
+        share: &'a ShareName,
+        file: FileKey,
+    ) -> BoxFuture<'a, Result<GateDecision, RequestError>> {
+        match gate.replica.read(|state| state.serving_node(share)) {
+            Some(_) => self.one_node.enter_file(gate, share, file),
+            None => Box::pin(ready(Ok(GateDecision::Enter))),
+        }
+    }
+
+    fn needs_one_node<'a>(
+        &'a self,
+        gate: &'a Gate,
+        share: &'a ShareName,
+        root: &'a Root,
+    ) -> BoxFuture<'a, bool> {
+        Box::pin(async move { needs_one_node(gate, share, root, &mounts_of(root).await) })
     }
 
     fn resume(&self, entered: BTreeSet<ShareName>) {

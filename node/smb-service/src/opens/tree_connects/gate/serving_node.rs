@@ -7,7 +7,8 @@
 //!
 //! Several shares may contain the same files: one share is inside the other, a link leads there, or a file
 //! system is mounted twice. `smbd` reports where the files of a share are ([`Root`]). The cluster records
-//! these directories, and never lets two nodes serve shares with common files.
+//! these directories, and never lets two nodes serve shares with common files. Hard links and unprotected
+//! shares are covered too: see [`common_files`](super::common_files).
 //!
 //! After a node has died, its clients may arrive here before its storage is mounted here. To detect this, the
 //! gate compares two device numbers: the one that `smbd` reports for the share's root directory, and the one
@@ -22,7 +23,7 @@ use cluster::replica::Replica;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex as SyncMutex;
 use statedb::{
-    CloseReason, Directory, FileState, NodeId, Outcome, Owner, Rejection, Request, ShareName, State,
+    CloseReason, Directory, FileKey, FileState, NodeId, Outcome, Owner, Rejection, Request, ShareName, State,
 };
 use support::health_warning::Topic;
 use support::pending::Operation;
@@ -30,6 +31,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tracing::{debug, info, warn};
 
+use super::common_files::directory_for;
 use super::{Gate, GateDecision, GatePolicy, REFUSAL_PAUSE, Root};
 use crate::HELD_MAX;
 use crate::context::Context;
@@ -182,6 +184,40 @@ impl GatePolicy for ServingNode {
             }
             let (directories, are_current) = gate.mounts.ways_to(&top).await;
             self.enter_served(gate, share, root, &directories, are_current.then_some(top)).await
+        })
+    }
+
+    fn enter_file<'a>(
+        &'a self,
+        gate: &'a Gate,
+        share: &'a ShareName,
+        file: FileKey,
+    ) -> BoxFuture<'a, Result<GateDecision, RequestError>> {
+        Box::pin(async move {
+            // The other node has not recorded the file if it had only one name when it was opened there.
+            let here = gate.proposer.owner();
+            let other_user = |state: &State| {
+                let mut users =
+                    state.opens_of_file_at(here.node, file).filter_map(|open| open.connected_through());
+                users.find(|user| *user != here)
+            };
+            // A CLOSE is committed after its response, and a dead node is declared down late.
+            let within = gate.replica.timeouts().now().declaration_within();
+            _ = timeout(within, gate.replica.until(|state| other_user(state).is_none())).await;
+            if let Some(other) = gate.replica.read(other_user) {
+                return Ok(GateDecision::ServedBy(other));
+            }
+            let directory = gate
+                .replica
+                .read(|state| directory_for(file, state.directories_of(share).unwrap_or(&BTreeSet::new())));
+            let root = Root {
+                directory: directory.clone(),
+                device: None,
+                follows_wide_links: false,
+                bypasses_kernel: true,
+                process: std::process::id(),
+            };
+            self.enter_served(gate, share, &root, &[directory.clone()].into(), Some(directory)).await
         })
     }
 
