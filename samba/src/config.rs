@@ -227,6 +227,8 @@ pub struct ShareSection {
     pub is_relaxed: bool,
     /// Whether the administrator has declared the share's file system coherent (`holdfast:coherent = yes`).
     pub is_declared_coherent: bool,
+    /// The marks on the storage that the cluster may replace (`holdfast:replaces`).
+    pub replaced_marks: String,
     /// Whether no user may write.
     pub is_read_only: bool,
     /// The options that say who may use the share and with which rights, one per line.
@@ -562,6 +564,7 @@ impl TestparmOutput {
             maps_file_ids: modules.iter().any(|name| FILE_ID_MODULES.contains(&name.as_str())),
             is_available: self.parameter(section, "available") != yes_or_no(false),
             refusals: self.refusals(section),
+            replaced_marks: self.parameter(section, "holdfast:replaces").to_owned(),
             access_rules: self.access_rules(section, &modules),
             untried_options: self.untried_options(section, &modules),
             admits_guests: self.is_set(section, "guest ok"),

@@ -343,6 +343,7 @@ async fn start_parts(
     );
     let smbd = service::Context {
         clusterd,
+        generation: raft.generation(),
         fences_storage: config.storage.as_ref().is_some_and(|storage| storage.kind.needs_fence()),
         orders_writes: config.storage.as_ref().is_some_and(|storage| storage.kind.orders_writes()),
         storage_mounts: config.storage.iter().flat_map(|storage| storage.mounts.clone()).collect(),

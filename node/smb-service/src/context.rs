@@ -79,6 +79,8 @@ pub struct Context {
     pub reclaimed_at: Arc<Mutex<Option<Instant>>>,
     /// Counts the commits that `smbd` processes had to wait for.
     pub awaited_commits: Counter,
+    /// The generation of the cluster, as in [`shim_protocol::mark::Mark`].
+    pub generation: (u64, u64),
     /// Whether the storage needs a fence. If so, clients wait until this node is attached to the storage.
     pub fences_storage: bool,
     /// Whether the storage is CephFS: see [`statedb::FenceTerms::orders_writes`].
@@ -120,6 +122,7 @@ impl Context {
             waiting_clients: Pending::default(),
             reclaimed_at: Arc::default(),
             awaited_commits: Counter::default(),
+            generation: (0, 0),
             fences_storage: false,
             orders_writes: false,
             storage_ids: watch::Sender::default(),

@@ -63,6 +63,9 @@ impl Preflight {
 fn judge(own: &Inspection, preview: Option<&Preview>) -> Findings {
     let mut findings = Findings::default();
     let mut problems = Vec::from_iter(own.unstable_file_ids.iter().map(|found| ("file ids", found.clone())));
+    for found in own.marked.iter().filter(|_| preview.is_none()) {
+        findings.problem("storage", found, "");
+    }
     for problem in &own.share_problems {
         findings.warning("smb.conf", problem, "change it, or name the share in [samba] unprotected_shares");
     }
@@ -113,6 +116,7 @@ mod tests {
         let own =
             |value: &str| Inspection { facts: facts(Topic::ShareDiffers, value), ..Inspection::default() };
         let unstable = || Inspection { unstable_file_ids: vec!["data".to_owned()], ..own("7") };
+        let marked = || Inspection { marked: vec!["data".to_owned()], ..own("7") };
         let standby = Inspection { unchecked: vec!["data".to_owned()], ..Inspection::default() };
         let invalid = Inspection { is_invalid: true, unchecked: standby.unchecked.clone(), ..own("7") };
         let harmless = Inspection { facts: facts(Topic::Settings, "8"), ..Inspection::default() };
@@ -124,6 +128,8 @@ mod tests {
             (own("8"), Some(&serving), Some(Grade::Problem)),
             (own("8"), Some(&unmounted), Some(Grade::Warning)),
             (standby, Some(&serving), Some(Grade::Warning)),
+            (marked(), None, Some(Grade::Problem)),
+            (marked(), Some(&serving), None),
             (invalid, None, Some(Grade::Problem)),
             (harmless, Some(&lenient), Some(Grade::Warning)),
             (Inspection { shares_registry: true, ..own("8") }, Some(&serving), Some(Grade::Warning)),

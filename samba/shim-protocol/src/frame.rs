@@ -221,6 +221,22 @@ pub enum Request {
         /// The key of a file that has several hard links, if the request is about one.
         file: Option<[u8; 24]>,
     },
+    /// Reports the [mark](crate::mark) on the root of a protected share. The reply is [`Reply::Proceed`],
+    /// [`Reply::WriteMark`] or [`Reply::ForeignStorage`].
+    CheckMark {
+        /// The name of the share.
+        share: Vec<u8>,
+        /// The inode of the root.
+        inode: u64,
+        /// The value of the attribute. Empty if there is none.
+        found: Vec<u8>,
+        /// The share's option `holdfast:replaces`.
+        replaced: Vec<u8>,
+        /// The `errno` that says why the mark cannot be written, or 0.
+        errno: u32,
+        /// Whether a rehearsal asks. The root is then that of all clients of the share.
+        is_rehearsal: bool,
+    },
     /// Reports that the share of a tree connect has the option `holdfast:durability = relaxed`. It is sent
     /// before the first CREATE in that tree connect. The tree connect stays `relaxed` even if `smb.conf`
     /// changes later. If the reply is not [`Reply::Proceed`], the tree connect uses `strict` instead.
@@ -548,6 +564,16 @@ pub enum Reply {
     },
     /// Another site has the current copy of the share. The process refuses the tree connect.
     AtOtherSite,
+    /// The process should write this mark, and then repeat its [`Request::CheckMark`].
+    WriteMark {
+        /// The value of the attribute.
+        mark: Vec<u8>,
+    },
+    /// The storage belongs to another cluster, or to a later generation. The process must not use it.
+    ForeignStorage {
+        /// What has been found and what to do, for operators.
+        why: Vec<u8>,
+    },
     /// The cluster has assigned the reclaimed open to the process. The process now stores the open's record,
     /// and compares the file with `known` to detect unexpected changes.
     Claimed {
@@ -748,6 +774,7 @@ messages!(Request {
     0x33 => Relaxed { tree_id },
     0x69 => EnterFile { tree_id, file },
     0x6A => EnterUnprotected { tree_id, share, directory, bypasses_kernel, file },
+    0x6B => CheckMark { share, inode, found, replaced, errno, is_rehearsal },
 });
 
 messages!(Reply {
@@ -761,6 +788,8 @@ messages!(Reply {
     0x87 => Retry,
     0xB0 => Unavailable { is_served_elsewhere },
     0xB1 => AtOtherSite,
+    0xE9 => WriteMark { mark },
+    0xEA => ForeignStorage { why },
     0x88 => Claimed { known, deletes_file, has_marked_file },
     0x89 => Delete(deletion),
     0x8A => Rehearse(rehearsal),
@@ -1048,7 +1077,7 @@ mod tests {
         for (request_id, request) in (1..).zip(requests()) {
             assert_eq!(Request::decode(&encoded_request(&request, request_id)), Ok((request_id, request)));
         }
-        for (request_id, reply) in (u32::MAX - 19..).zip(replies()) {
+        for (request_id, reply) in (u32::MAX - 99..).zip(replies()) {
             assert_eq!(Reply::decode(&encoded_reply(&reply, request_id)), Ok((request_id, reply)));
         }
     }

@@ -33,6 +33,7 @@ mod file;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
 pub mod frame;
+pub mod mark;
 pub mod page;
 pub mod paths;
 pub mod proc_stat;

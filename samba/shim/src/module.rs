@@ -10,6 +10,7 @@
 //! | `interfaces` | the addresses that a multichannel client is offered |
 //! | `previous_session` | a session setup that waits for a process that has been killed |
 //! | `tree_connect` | the gate at which a tree connect waits, and the options of a share |
+//! | `mark` | the mark on a share's root, which keeps a second cluster out |
 //! | `without_module` | the gate in an unknown Samba, which gets no module |
 //! | `create_file`, `wanted` | an open from its CREATE to its close, and how it becomes durable |
 //! | `own_opens` | what the next store of an open's record means |
@@ -61,6 +62,7 @@ mod interfaces;
 pub(crate) mod lock_view;
 mod locks;
 mod lookups;
+mod mark;
 mod moved_file;
 mod negotiate;
 mod other_mounts;

@@ -23,7 +23,11 @@ async fn another_sid_or_share_is_found_while_the_cluster_runs() {
     let (text, _) = doctor(&cluster, 0);
     assert!(text.contains("Protected: ") && !text.contains("PROBLEM  shim"), "{text}");
 
-    cluster.smbd(1).configure("[share]\nread only = yes\n[more]\npath = /tmp\n").unwrap();
+    let more = make_dir(&cluster.site().dir().join("more"));
+    cluster
+        .smbd(1)
+        .configure(&format!("[share]\nread only = yes\n[more]\npath = {}\n", more.display()))
+        .unwrap();
     let net = cluster.site().tools().program("net").unwrap();
     let mut set_sid = Command::new(net);
     set_sid.args(["setlocalsid", "S-1-5-21-9-9-9", "--configfile"]).arg(cluster.smbd(2).config_file());

@@ -3,6 +3,7 @@
 mod access;
 mod coherence;
 mod common_files;
+mod mark;
 
 use crate::prelude::*;
 

@@ -188,6 +188,12 @@ impl RaftNode {
         &self.base.membership
     }
 
+    /// When this generation of the cluster began, in ms since 1970, and on which node. The greater one wins.
+    pub fn generation(&self) -> (u64, u64) {
+        let generation = self.base.identity.generation;
+        (generation.forced_at_ms, generation.forced_node)
+    }
+
     /// The newest committed membership that this node knows.
     pub fn members(&self) -> Arc<Members> {
         self.base.membership.newest_known()

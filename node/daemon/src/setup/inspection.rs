@@ -14,6 +14,7 @@ use proto::pb::ops::v1::Facts;
 use samba::CommandError;
 use samba::config::{ConfigError, Problem, ShareSection};
 use shim_protocol::DEVICE_LINE;
+use shim_protocol::mark::{self, Claim, Mark};
 use smb_service::checks::probes;
 use smb_service::checks::rehearsal::ROOT;
 use smb_service::config::SambaConfig;
@@ -43,6 +44,8 @@ pub struct Inspection {
     pub unstable_file_ids: Vec<String>,
     /// The shares that would lose updates with all nodes active, with the remedy.
     pub incoherent_caches: Vec<String>,
+    /// The shares that a new cluster would not serve because of their marks, with the remedy.
+    pub marked: Vec<String>,
     /// The problems of shares that the setup's lines for `smb.conf` do not address.
     pub share_problems: Vec<Problem>,
     /// Whether a move from CTDB is ahead, during whose outage the shares can still be changed.
@@ -77,12 +80,14 @@ impl Inspection {
         let mut facts = probes::before_start(samba, &conf, &Vec::from_iter(&shares), &mut unchecked);
         facts.extend(file_ids(&conf, &shares, &mounts, &mut unchecked));
         let on_storage = recognise(&shares, &RootsInUse::new(), &mounts);
+        let marked = shares.iter().filter_map(|share| foreign_mark(share, &mounts)).collect();
         let problems = shares.into_iter().flat_map(|share| share.problems);
         let has_clusterd = samba.clusterd.is_some();
         Ok(Self {
             facts,
             unchecked,
             is_invalid: false,
+            marked,
             unstable_file_ids: on_storage.iter().filter_map(Recognised::unstable_file_ids).collect(),
             incoherent_caches: on_storage.iter().filter_map(Recognised::incoherent_caches).collect(),
             share_problems: problems
@@ -93,6 +98,21 @@ impl Inspection {
                 && samba.clustering_problem(&conf).is_some(),
             shares_registry: has_clusterd && conf.global("registry shares").eq_ignore_ascii_case("yes"),
         })
+    }
+}
+
+/// Describes the mark that would keep a new cluster out of a share, if there is one.
+fn foreign_mark(share: &ShareSection, mounts: &Mounts) -> Option<String> {
+    let is_read_only = mounts.lasting_of(&share.path).is_some_and(|mount| mount.is_read_only);
+    if !share.has_fixed_path() || share.bypasses_kernel() || is_read_only {
+        return None;
+    }
+    let mut value = [0; mark::LEN_MAX];
+    let len = rustix::fs::getxattr(&share.path, mark::ATTRIBUTE, &mut value).ok()?;
+    let new = Mark { cluster: 0, generation: (0, 0), inode: fs::metadata(&share.path).ok()?.ino() };
+    match new.claim(&value[..len], &share.replaced_marks) {
+        Claim::OtherCluster(found) => Some(smb_service::other_cluster(&share.name, found)),
+        _ => None,
     }
 }
 

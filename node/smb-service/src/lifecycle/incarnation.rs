@@ -26,6 +26,7 @@ use crate::opens::orphans::deletions::Deletions;
 use crate::opens::orphans::progress::Reconciled;
 use crate::opens::tree_connects::TreeConnect;
 use crate::opens::tree_connects::gate::{Gate, Root};
+use crate::opens::tree_connects::marks::Reading;
 use crate::process::connection::{ConnectionError, SmbdConnection};
 use crate::process::file_state::{file_of, open_of, stamp_of};
 use crate::process::processes::Processes;
@@ -102,7 +103,7 @@ impl Incarnation {
                     Root { follows_wide_links, ..root_of(process, directory, device, bypasses_kernel) };
                 return Ok(self.enter_share(connect(tree_id), &root).await?);
             }
-            Request::EnterFile { .. } | Request::EnterUnprotected { .. } => {
+            Request::EnterFile { .. } | Request::EnterUnprotected { .. } | Request::CheckMark { .. } => {
                 return self.reply_about_gate(request, connection).await;
             }
             Request::Relaxed { tree_id } => {
@@ -170,7 +171,7 @@ impl Incarnation {
         Ok(Reply::Proceed)
     }
 
-    /// Handles the requests about files that more than one share can reach.
+    /// Handles the requests about files that another share or another cluster may serve.
     async fn reply_about_gate(
         &self,
         request: &Request,
@@ -186,6 +187,11 @@ impl Incarnation {
                 let root = root_of(process, directory, 0, bypasses_kernel);
                 let client = connection.client_address();
                 self.enter_unprotected(connect, &share, client, &root, file.map(file_of)).await?
+            }
+            Request::CheckMark { ref share, inode, ref found, ref replaced, errno, is_rehearsal } => {
+                let replaced = &String::from_utf8_lossy(replaced);
+                self.check_mark(&share_of(share), inode, &Reading { found, replaced, errno, is_rehearsal })
+                    .await
             }
             _ => return Err(Refused::Message),
         })

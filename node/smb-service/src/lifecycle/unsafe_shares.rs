@@ -39,7 +39,11 @@ async fn examine(smbd: &Incarnation) {
         let process = smbd.processes.main_process;
         mounts = os::run_blocking(move || Mounts::of_process(process).unwrap_or_default()).await;
     }
-    let findings = Vec::from_iter(about_coherence(smbd, &mounts));
+    let shares = &smbd.opens.smbd.shares;
+    let config = shares.config();
+    let is_offered = |share: &ShareName| config.section_of(share).is_some_and(|it| shares.is_offered(it));
+    let mut findings = smbd.gate.marks.findings(is_offered);
+    findings.extend(about_coherence(smbd, &mounts));
     smbd.context.survey.set(Topic::Setup, Found { findings, ..Found::default() });
     for share in smbd.gate.wrongly_entered(&mounts).await {
         disconnect(smbd, &share).await;

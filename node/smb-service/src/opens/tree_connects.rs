@@ -6,6 +6,7 @@
 //! [`gate`] decides when a client may enter a share.
 
 pub(crate) mod gate;
+pub(crate) mod marks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -220,6 +220,9 @@ real! {
     fn smb_vfs_call_fgetxattr(
         handle: Handle, fsp: Fsp, name: *const c_char, value: Opaque, len: usize
     ) -> isize;
+    fn smb_vfs_call_fsetxattr(
+        handle: Handle, fsp: Fsp, name: *const c_char, value: *const c_void, len: usize, flags: c_int
+    ) -> c_int;
     fn smb_vfs_call_openat(
         handle: Handle, directory: Option<Fsp>, name: Name, fsp: Fsp, how: &OpenHow
     ) -> c_int;

@@ -20,6 +20,7 @@ use shim_protocol::paths::{ConfiguredPath, OUTSIDE_SHARE, RelativePath, ShareRoo
 use shim_protocol::{ANY_FILE, Deleted, Deletion, Refusal, Reply, Request, TdbError};
 
 use super::impersonation::{as_user, connect, session_of, share_named};
+use super::mark::{self, Occasion};
 use super::wanted::Wanted;
 use super::{stamp, sync, tree_connect};
 use crate::abi::smbd::{self, Close, Conn, FileId, Fsp, Name};
@@ -178,6 +179,7 @@ fn delete_as_user(frame: &Frame, deletion: &Deletion) -> Result<Deleted, Status>
         return Ok(Deleted::NotMounted);
     };
     match connect(frame, share, root.as_c_str(), session) {
+        Ok(conn) if mark::check(conn, sync::CURRENT, Occasion::Use).is_err() => Ok(Deleted::NotMounted),
         Ok(conn) => as_user(conn, session, || delete(conn, &path, deletion))?,
         Err(_) => Ok(Deleted::NotMounted),
     }

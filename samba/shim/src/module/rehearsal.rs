@@ -23,6 +23,7 @@ use shim_protocol::paths::RelativePath;
 use shim_protocol::{DEVICE_LINE, Refusal, Rehearsal, Rehearsed, Reply, Request, RootDetails};
 
 use super::impersonation::{as_user, c_string, connect_unchecked, session_of, share_named};
+use super::mark::{self, Occasion};
 use super::{moved_file, reclaim, sync};
 use crate::abi::smbd::{self, Conn, FileId};
 use crate::abi::status::checked;
@@ -170,7 +171,15 @@ fn rehearse(
     if entered.is_ok_and(|conn| !conn.bypasses_kernel()) {
         details.resolved = std::env::current_dir().unwrap_or_default().into_os_string().into_vec();
     }
-    let described = entered.and_then(|conn| describe_root(conn, result));
+    let mut described = entered.and_then(|conn| describe_root(conn, result));
+    // The directory above a variable, such as `/home`, is no share's root.
+    if let Some(conn) = entered.ok().filter(|_| described.is_ok() && job.has_fixed_path) {
+        match mark::check(conn, sync::CURRENT, Occasion::Rehearsal { is_empty: result.is_empty }) {
+            Ok(()) => {}
+            Err(mark::Refusal::Foreign(why)) => return Err(why),
+            Err(mark::Refusal::Unreadable(error)) => described = Err(error),
+        }
+    }
     details.errno = described.err().unwrap_or(0).cast_unsigned();
     let error = match described {
         Ok(()) => return Ok(()),

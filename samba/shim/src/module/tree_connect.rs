@@ -5,7 +5,7 @@
 //!   Samba's checks     hosts allow, valid users, guest, encryption, max connections, the share's ACL
 //!   connect            TreeConnect: hooks may bring the storage, before any other module uses it
 //!   realpath           Samba resolves the path of the share, and runs `root preexec`, which may mount it
-//!   realpath           EnterShare: this node begins to serve the directory
+//!   realpath           CheckMark, and EnterShare: this node begins to serve the directory
 //!   the end            LeaveShare, after `root postexec`
 //! ```
 //!
@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use shim_protocol::{Reply, Request};
 
+use super::mark::{self, Occasion};
 use super::wanted::Wanted;
 use super::{impersonation, other_mounts, storage_session, sync};
 use crate::abi::smbd::{Conn, FileId, Name};
@@ -72,6 +73,8 @@ struct TreeConnect {
     gate: Cell<Gate>,
     /// Whether the sidecar has recorded this tree connect, and so has to learn of its end.
     is_recorded: Cell<bool>,
+    /// Whether the mark on the share's root has been accepted.
+    has_own_mark: Cell<bool>,
     /// Whether the client has opened or renamed any file through this tree connect. Reclaiming a durable
     /// handle does not count as opening a file.
     has_opened: Cell<bool>,
@@ -85,8 +88,8 @@ impl TreeConnect {
         // when it frees the connection.
         let conn = unsafe { conn.kept() };
         TREE_CONNECTS.with(|all| all.borrow_mut().insert(tree_id, conn));
-        let (is_recorded, has_opened) = Default::default();
-        Self { tree_id, share, gate: Cell::new(Gate::Unprotected), is_recorded, has_opened }
+        let (is_recorded, has_own_mark, has_opened) = Default::default();
+        Self { tree_id, share, gate: Cell::new(Gate::Unprotected), is_recorded, has_own_mark, has_opened }
     }
 
     /// Reports the tree connect to the sidecar, which replies once the share's storage is available.
@@ -101,6 +104,18 @@ impl TreeConnect {
             refusal => return Err(Unavailable::of(refusal.as_ref())),
         });
         self.is_recorded.set(matches!(self.gate.get(), Gate::Connected));
+        Ok(())
+    }
+
+    /// Checks the mark on the share's root, once.
+    fn check_mark(&self, conn: Conn, directory: &CStr) -> Result<(), Unavailable> {
+        if !self.has_own_mark.get() {
+            mark::check(conn, directory, Occasion::Use).map_err(|refusal| match refusal {
+                mark::Refusal::Foreign(_) => Unavailable::ServedElsewhere,
+                mark::Refusal::Unreadable(_) => Unavailable::NotReady,
+            })?;
+            self.has_own_mark.set(true);
+        }
         Ok(())
     }
 
@@ -138,7 +153,7 @@ impl Drop for TreeConnect {
 /// Why this node does not let a client into a share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Unavailable {
-    /// Another living node serves the share.
+    /// Another living node serves the share, or another cluster.
     ServedElsewhere,
     /// Another site has the current copy, so a retry at this address cannot succeed.
     AtOtherSite,
@@ -290,14 +305,14 @@ pub(super) fn entered(conn: Conn) -> Result<Option<Protected>, Status> {
     if self_fence::is_passive() {
         return Ok(None);
     }
-    let gate = &connect.gate;
-    match gate.get() {
-        Gate::UnprotectedConnected | Gate::UnprotectedResolvedOnce | Gate::Unprotected => Ok(None),
-        Gate::Entered(share) => Ok(Some(share)),
-        Gate::Connected | Gate::ResolvedOnce => {
-            enter(conn, gate, conn.directory()).map(Some).map_err(|_| SHARE_UNAVAILABLE)
-        }
-    }
+    let share = match connect.gate.get() {
+        Gate::UnprotectedConnected | Gate::UnprotectedResolvedOnce | Gate::Unprotected => return Ok(None),
+        Gate::Entered(share) => Ok(share),
+        Gate::Connected | Gate::ResolvedOnce => enter(conn, connect, conn.directory()),
+    };
+    // A VFS module reaches the root only now that Samba has made it the working directory.
+    let checked = share.and_then(|share| connect.check_mark(conn, conn.directory()).map(|()| share));
+    checked.map(Some).map_err(|_| SHARE_UNAVAILABLE)
 }
 
 /// Checks that this node may serve the path that results from joining `parts` to the share's root. The path
@@ -420,7 +435,7 @@ pub(super) unsafe extern "C" fn realpath<'a>(
     match (gate.get(), resolved) {
         (Gate::Connected, _) => gate.set(Gate::ResolvedOnce),
         (Gate::UnprotectedConnected, _) => gate.set(Gate::UnprotectedResolvedOnce),
-        (Gate::ResolvedOnce, Some(root)) => admitted = enter(conn, gate, root.path()).map(drop),
+        (Gate::ResolvedOnce, Some(root)) => admitted = enter(conn, connect, root.path()).map(drop),
         (Gate::UnprotectedResolvedOnce, Some(root)) => {
             gate.set(Gate::Unprotected);
             admitted = connect.enter_unprotected(conn, root.path().to_bytes(), None);
@@ -437,8 +452,13 @@ pub(super) unsafe extern "C" fn realpath<'a>(
 
 /// Asks the sidecar to let the client into the share. The share's options are read here, and not in
 /// `connect`, because a module such as `fruit` may change them during `connect`.
-fn enter(conn: Conn, gate: &Cell<Gate>, directory: &CStr) -> Result<Protected, Unavailable> {
+fn enter(conn: Conn, connect: &TreeConnect, directory: &CStr) -> Result<Protected, Unavailable> {
     let root_device = loop {
+        // After a retry, the directory may be another one.
+        connect.has_own_mark.set(false);
+        if !conn.bypasses_kernel() {
+            connect.check_mark(conn, directory)?;
+        }
         let device = device_of(conn, directory).unwrap_or_default();
         match ask_for(conn, directory.to_bytes(), device) {
             Some(Reply::Proceed) => break device,
@@ -451,7 +471,7 @@ fn enter(conn: Conn, gate: &Cell<Gate>, directory: &CStr) -> Result<Protected, U
     let is_relaxed = conn.option(c"durability").to_bytes().eq_ignore_ascii_case(b"relaxed")
         && connection::ask(&Request::Relaxed { tree_id: conn.tree_id() }) == Some(Reply::Proceed);
     let share = Protected { is_relaxed, is_persistent: false, root_device };
-    gate.set(Gate::Entered(share));
+    connect.gate.set(Gate::Entered(share));
     Ok(share)
 }
 

@@ -19,14 +19,17 @@
 //! for a client that has connected to the wrong node.
 
 use cluster::proposer::RequestError;
+use shim_protocol::mark::Mark;
 use shim_protocol::{Reply, TdbError};
 use statedb::{DurableFileId, FileKey, ShareName};
+use support::health_warning::Topic;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{info, warn};
 
 use super::Incarnation;
 use crate::opens::tree_connects::TreeConnect;
 use crate::opens::tree_connects::gate::{GateDecision, Root};
+use crate::opens::tree_connects::marks::Reading;
 use crate::process::connection::SmbdConnection;
 use crate::{CLIENT_POLL_INTERVAL, history};
 
@@ -124,6 +127,30 @@ impl Incarnation {
         Ok(Reply::Proceed)
     }
 
+    /// Judges the mark on a share's root, which has this inode.
+    pub(super) async fn check_mark(&self, share: &ShareName, inode: u64, reading: &Reading<'_>) -> Reply {
+        let replica = &self.context.replica;
+        // A new cluster gets its id from its first leader.
+        let has_id = async {
+            while replica.members().cluster_id == 0 {
+                sleep(CLIENT_POLL_INTERVAL).await;
+            }
+        };
+        if timeout(crate::HELD_MAX, has_id).await.is_err() {
+            return reply_to(&GateDecision::Undecided);
+        }
+        let own = Mark { cluster: replica.members().cluster_id, generation: self.context.generation, inode };
+        let reply = self.gate.marks.judge(share, own, reading);
+        if let Reply::ForeignStorage { why } = &reply
+            && !reading.is_rehearsal
+        {
+            let why = String::from_utf8_lossy(why).into_owned();
+            warn!(%share, "refusing a client: {why}");
+            self.context.problems.note_refusal(Topic::Clients, [share.clone()].into(), why);
+        }
+        reply
+    }
+
     /// Delays the opening of a file with several hard links, until no other node serves it.
     pub(super) async fn enter_file(
         &self,
@@ -213,7 +240,7 @@ fn reply_to(decision: &GateDecision) -> Reply {
     match decision {
         GateDecision::Enter => Reply::Proceed,
         GateDecision::NotMounted => Reply::Retry,
-        GateDecision::ServedBy(_) => Reply::Unavailable { is_served_elsewhere: true },
+        GateDecision::ServedBy(_) | GateDecision::Foreign => Reply::Unavailable { is_served_elsewhere: true },
         GateDecision::Drained => {
             info!("refusing a tree connect: this node is drained or unhealthy; see `holdfast status`");
             Reply::Unavailable { is_served_elsewhere: false }

@@ -26,6 +26,7 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use self::common_files::RehearsedRoot;
+use super::marks::Marks;
 use super::{Journal, TreeConnect, TreeConnects};
 use crate::HELD_MAX;
 use crate::context::Context;
@@ -62,6 +63,8 @@ pub(crate) enum GateDecision {
     Drained,
     /// Another site has the current copy of the share.
     AtOtherSite,
+    /// The storage has the mark of another cluster, or of a later generation.
+    Foreign,
     /// The share is moving.
     Moving,
     /// The storage of the share may not be mounted yet. `smbd` has to retry.
@@ -137,6 +140,7 @@ pub(crate) struct Gate {
     mounts: Arc<MountTable>,
     tree_connects: Mutex<TreeConnects>,
     journal: Option<Journal>,
+    pub(crate) marks: Marks,
     /// Where the last rehearsals have found the protected shares.
     pub(crate) rehearsed_roots: Mutex<BTreeMap<ShareName, RehearsedRoot>>,
     /// The processes whose tree connect waits for the storage.
@@ -189,6 +193,7 @@ impl Gate {
             opens,
             context: context.clone(),
             mounts,
+            marks: Marks::default(),
             rehearsed_roots: Mutex::default(),
             held: Mutex::default(),
             tree_connects: Mutex::new(tree_connects),
@@ -275,6 +280,11 @@ impl Gate {
     /// Delays a tree connect that has passed `admit`, until the client either may open the files at `root` or
     /// is refused.
     pub(crate) async fn enter(&self, share: &ShareName, root: &Root) -> Result<GateDecision, RequestError> {
+        // With a VFS module, `smbd` cannot read the mark before the client's first request.
+        if let Some(why) = self.marks.refusal(share) {
+            self.context.problems.note_refusal(Topic::Clients, [share.clone()].into(), why);
+            return Ok(GateDecision::Foreign);
+        }
         let path = Path::new(root.directory.as_str());
         // Each storage mount point above or below the share's path must be mounted, or the client is refused.
         // If the share's path is `/`, ignore the mount points below it, because VFS modules use `/` for the
@@ -304,7 +314,9 @@ impl Gate {
     /// Returns the shares whose clients must leave this node, because the gate would not admit them any more.
     /// `mounts` are those of `smbd`.
     pub(crate) async fn wrongly_entered(&self, mounts: &Mounts) -> BTreeSet<ShareName> {
-        self.policy.wrongly_entered(self, mounts).await
+        let mut foreign = BTreeSet::from_iter(self.tree_connects().entered().cloned());
+        foreign.retain(|share| self.marks.refusal(share).is_some());
+        if foreign.is_empty() { self.policy.wrongly_entered(self, mounts).await } else { foreign }
     }
 
     /// Reports that a tree connect is refused, because placing the orphans of these shares takes too long.

@@ -1,0 +1,167 @@
+//! Reads and writes the [mark](shim_protocol::mark) on the root of a share. The sidecar judges it.
+
+use std::ffi::{CStr, OsStr, c_int};
+use std::fs::File;
+use std::os::unix::ffi::OsStrExt;
+
+use shim_protocol::mark::{ATTRIBUTE, LEN_MAX};
+use shim_protocol::{Reply, Request};
+
+use super::sync::{self, as_root};
+use crate::abi::smbd::{self, Conn, Fsp};
+use crate::abi::{errno, vfs};
+use crate::connection;
+
+/// The errors of storage that has no extended attributes, or that does not let root read them.
+const NO_MEANS: [c_int; 4] = [libc::EOPNOTSUPP, libc::ENOSYS, libc::EACCES, libc::EPERM];
+
+/// A mark is written and read again. Another cluster may have been faster, hence one more attempt.
+const ATTEMPTS: usize = 3;
+
+/// Who asks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Occasion {
+    /// A client's files are about to be used.
+    Use,
+    /// An empty root gets no mark from a rehearsal, because it may be a bare mount point.
+    Rehearsal { is_empty: bool },
+}
+
+/// Why the share must not be used.
+pub(super) enum Refusal {
+    /// The storage is not this cluster's. The text is for operators.
+    Foreign(String),
+    /// The mark cannot be read, so nothing is known.
+    Unreadable(c_int),
+}
+
+#[derive(Clone, Copy)]
+enum Root<'a> {
+    /// Bypasses the VFS modules, because `xattr_tdb` would keep the mark on this node.
+    Mounted(&'a CStr),
+    OfModule(Fsp<'a>),
+}
+
+/// Checks that the share at `directory` belongs to this cluster, and marks it if it is free. In a share that
+/// bypasses the kernel, the root must be the working directory.
+pub(super) fn check(conn: Conn, directory: &CStr, occasion: Occasion) -> Result<(), Refusal> {
+    as_root(|| {
+        if !conn.bypasses_kernel() {
+            return negotiate(conn, Root::Mounted(directory), occasion);
+        }
+        match sync::open_working_directory(conn) {
+            Ok(fsp) => {
+                let result = negotiate(conn, Root::OfModule(fsp), occasion);
+                sync::close(fsp);
+                result
+            }
+            Err(error) if NO_MEANS.contains(&error) => Ok(()),
+            Err(error) => Err(Refusal::Unreadable(error)),
+        }
+    })
+}
+
+fn negotiate(conn: Conn, root: Root, occasion: Occasion) -> Result<(), Refusal> {
+    // SAFETY: the share exists, and its name is a C string.
+    let share = unsafe { CStr::from_ptr(smbd::lp_const_servicename(conn.share_number())) };
+    let mut obstacle = 0;
+    for _ in 0..ATTEMPTS {
+        let (inode, found) = match root.read() {
+            Ok(read) => read,
+            Err(error) if error == libc::EROFS || NO_MEANS.contains(&error) => {
+                obstacle = error;
+                Default::default()
+            }
+            Err(error) => return Err(Refusal::Unreadable(error)),
+        };
+        let is_new = found.is_empty();
+        let request = Request::CheckMark {
+            share: share.to_bytes().into(),
+            inode,
+            found,
+            replaced: conn.option(c"replaces").to_bytes().into(),
+            errno: obstacle.cast_unsigned(),
+            is_rehearsal: occasion != Occasion::Use,
+        };
+        match connection::ask(&request) {
+            Some(Reply::Proceed) => break,
+            Some(Reply::WriteMark { .. })
+                if is_new && occasion == (Occasion::Rehearsal { is_empty: true }) =>
+            {
+                break;
+            }
+            Some(Reply::WriteMark { mark }) => {
+                let written = root.write(&mark, if is_new { libc::XATTR_CREATE } else { 0 });
+                obstacle = written.err().filter(|error| *error != libc::EEXIST).unwrap_or(0);
+            }
+            Some(Reply::ForeignStorage { why }) => {
+                return Err(Refusal::Foreign(String::from_utf8_lossy(&why).into()));
+            }
+            _ => return Err(Refusal::Unreadable(libc::EAGAIN)),
+        }
+    }
+    Ok(())
+}
+
+impl Root<'_> {
+    /// Returns the inode and the attribute. Fails with EROFS on a read-only mount, whose mark does not matter
+    /// because this node can do no harm there.
+    fn read(self) -> Result<(u64, Vec<u8>), c_int> {
+        let mut value = [0_u8; LEN_MAX];
+        let (name, buffer) = (ATTRIBUTE.as_ptr(), value.as_mut_ptr().cast());
+        // SAFETY: the names are C strings, the handle is open, the buffer has this length, and all-zero bytes
+        // are a valid `statx`.
+        let (inode, len) = unsafe {
+            match self {
+                Self::Mounted(path) => {
+                    // Unlike `statvfs`, which can wait for every server of a volume, this needs only the root.
+                    if libc::access(path.as_ptr(), libc::W_OK) != 0 && errno() == libc::EROFS {
+                        return Err(libc::EROFS);
+                    }
+                    let mut stat: libc::statx = std::mem::zeroed();
+                    // This also makes an NFS client drop the attributes that it has cached.
+                    let (flags, wanted) = (libc::AT_STATX_FORCE_SYNC, libc::STATX_INO | libc::STATX_MODE);
+                    if libc::statx(libc::AT_FDCWD, path.as_ptr(), flags, wanted, &mut stat) != 0 {
+                        return Err(errno());
+                    }
+                    let len = libc::getxattr(path.as_ptr(), name, buffer, LEN_MAX);
+                    (stat.stx_ino, usize::try_from(len).map_err(|_| errno()))
+                }
+                Self::OfModule(fsp) => {
+                    let next = fsp.conn().top().next();
+                    if vfs::smb_vfs_call_fstat(next, fsp, fsp.name().stat_at().cast_mut().cast()) != 0 {
+                        return Err(errno());
+                    }
+                    let len = vfs::smb_vfs_call_fgetxattr(next, fsp, name, buffer, LEN_MAX);
+                    (fsp.name().stat().inode, usize::try_from(len).map_err(|_| errno()))
+                }
+            }
+        };
+        match len {
+            Ok(len) => Ok((inode, value.get(..len).unwrap_or_default().to_vec())),
+            Err(libc::ENODATA | libc::ERANGE) => Ok((inode, Vec::new())),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn write(self, mark: &[u8], flags: c_int) -> Result<(), c_int> {
+        let (name, value) = (ATTRIBUTE.as_ptr(), mark.as_ptr().cast());
+        // SAFETY: the names are C strings, the handle is open, and the value has this length.
+        let result = unsafe {
+            match self {
+                Self::Mounted(path) => libc::setxattr(path.as_ptr(), name, value, mark.len(), flags),
+                Self::OfModule(fsp) => {
+                    vfs::smb_vfs_call_fsetxattr(fsp.conn().top().next(), fsp, name, value, mark.len(), flags)
+                }
+            }
+        };
+        if result != 0 {
+            return Err(errno());
+        }
+        // A mark that is lost all the same is written again at the next check.
+        if let Self::Mounted(path) = self {
+            _ = File::open(OsStr::from_bytes(path.to_bytes())).and_then(|root| root.sync_all());
+        }
+        Ok(())
+    }
+}
