@@ -138,8 +138,12 @@ fn a_pair_keeps_its_accounts_when_holdfast_is_switched_off() {
         let said = machines[1].run("dpkg --purge holdfast 2>&1");
         assert!(said.contains("posix locking = no") && said.contains("/var/backups/holdfast."), "{said}");
 
-        // Nothing that is left hinders a new cluster, and its options can be corrected.
+        // Only the mark on the storage hinders a new cluster, and its options can be corrected.
         machines[1].run("dpkg --install *.deb");
+        let refusal = machines[1].run("! holdfast init --topology separate --storage drbd --no-start 2>&1");
+        assert!(refusal.contains("holdfast:replaces"), "{refusal}");
+        let remove_mark = format!("setfattr -x user.dosstream.holdfast {:?}", site.share_dir());
+        machines[1].run(&remove_mark);
         machines[1].run("holdfast init --topology separate --storage drbd --no-start");
         machines[1].run("rm /etc/holdfast/holdfast.toml");
         for kind in ["drbd", "self-fencing"] {
@@ -152,6 +156,7 @@ fn a_pair_keeps_its_accounts_when_holdfast_is_switched_off() {
         assert!(said.contains("systemctl enable smbd"), "{said}");
         machines[1].run("systemctl is-active holdfast-clusterd && testparm -s | grep ctdb:locking.tdb");
 
+        machines[1].run(&format!("systemctl stop smbd; {remove_mark} || true"));
         // Enabling the unit also creates its alias `smb`.
         machines[0].run("dpkg --purge holdfast && dpkg --install *.deb && systemctl reenable smbd");
         let said = machines[0]

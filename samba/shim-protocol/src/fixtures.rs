@@ -52,22 +52,6 @@ pub fn requests() -> Vec<Request> {
             follows_wide_links: false,
             bypasses_kernel: false,
         },
-        Request::EnterFile { tree_id: 9, file: [7; 24] },
-        Request::EnterUnprotected {
-            tree_id: 9,
-            share: b"scans".to_vec(),
-            directory: b"/srv/data/scans".to_vec(),
-            bypasses_kernel: false,
-            file: Some([7; 24]),
-        },
-        Request::CheckMark {
-            share: b"data".to_vec(),
-            inode: 2,
-            found: b"a 0 0 2".to_vec(),
-            replaced: Vec::new(),
-            errno: 30,
-            is_rehearsal: true,
-        },
         Request::Relaxed { tree_id: 9 },
         Request::LeaveShare { tree_id: 9 },
         Request::Delete { database: Database::TconGlobal, key: vec![1, 2, 3, 4] },
@@ -106,7 +90,29 @@ pub fn requests() -> Vec<Request> {
     .into_iter()
     .chain(before_a_create())
     .chain(about_changes())
+    .chain(about_common_files())
     .collect()
+}
+
+fn about_common_files() -> [Request; 3] {
+    [
+        Request::EnterFile { tree_id: 9, file: [7; 24] },
+        Request::EnterUnprotected {
+            tree_id: 9,
+            share: b"scans".to_vec(),
+            directory: b"/srv/data/scans".to_vec(),
+            bypasses_kernel: false,
+            file: Some([7; 24]),
+        },
+        Request::CheckMark {
+            share: b"data".to_vec(),
+            inode: 2,
+            found: b"a 0 0 2".to_vec(),
+            replaced: Vec::new(),
+            errno: 30,
+            is_rehearsal: true,
+        },
+    ]
 }
 
 fn about_changes() -> [Request; 2] {

@@ -112,7 +112,7 @@ const GROUP_PREFIXES: [char; 3] = ['@', '+', '&'];
 /// except around the word `EXCEPT`.
 fn normalised(list: &str) -> String {
     let mut is_quoted = false;
-    let separates = |character| {
+    let separates = |character: char| {
         is_quoted ^= character == '"';
         !is_quoted && " \t,;".contains(character)
     };

@@ -33,13 +33,15 @@ pub const SAMBA_ROOTS: &str = "HOLDFAST_SAMBA_ROOTS";
 const DEFAULT_ROOTS: &str = "/var/cache/holdfast/samba-roots";
 
 /// The Samba programs for which a wrapper is created, so that tests can run them inside a chroot.
-const ROOT_PROGRAMS: [&str; 12] = [
+const ROOT_PROGRAMS: [&str; 14] = [
     "libcephfsd",
     "smbd",
     "ctdbd",
     "ctdb",
     "net",
     "pdbedit",
+    "sharesec",
+    "smbclient",
     "smbcontrol",
     "smbstatus",
     "smbtorture",

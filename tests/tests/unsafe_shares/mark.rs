@@ -25,7 +25,7 @@ fn section(share: &str, root: &Path) -> String {
 /// The controls are a copy of the files with their mark, and a read-only mount of them.
 #[test(Samba, Mounts, Long)]
 async fn a_second_cluster_serves_nothing_of_the_first_until_it_replaces_the_mark() {
-    let mut first = Cluster::start(separate().single()).await.unwrap();
+    let mut first = start_cluster().await;
     let mut second = Cluster::start(separate().single()).await.unwrap();
     let root = first.site().share_dir();
     // A share gets its mark without any client, as after an upgrade.
@@ -33,6 +33,7 @@ async fn a_second_cluster_serves_nothing_of_the_first_until_it_replaces_the_mark
     first.restart_smbd(0).await.unwrap();
     let id = first.status(0).await.unwrap().cluster_id;
     wait::until!(mark_of(&root).is_some_and(|mark| mark.cluster == id), "the mark");
+    first.wait_for_protection(0).await.unwrap();
     let share = enter(&first, 0, SHARE).await.unwrap();
     let _held = share.create(alone("file")).await.unwrap();
 
@@ -55,7 +56,7 @@ async fn a_second_cluster_serves_nothing_of_the_first_until_it_replaces_the_mark
     wait::until!(enter(&second, 0, TAKEN).await, "the replaced mark");
     timeout(Duration::from_secs(30), share.session().ended()).await.expect("both clusters serve");
     assert_refused(enter(&first, 0, SHARE).await, NtStatus::SHARE_UNAVAILABLE);
-    let status = first.wait_for_warning(0, "the mark of another cluster").await.unwrap();
+    let status = first.wait_for_warning(0, &format!("cannot enter share {SHARE}")).await.unwrap();
     assert!(!status.is_protected, "{status:?}");
 }
 

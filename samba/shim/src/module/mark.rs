@@ -114,7 +114,7 @@ impl Root<'_> {
         let (inode, len) = unsafe {
             match self {
                 Self::Mounted(path) => {
-                    // Unlike `statvfs`, which can wait for every server of a volume, this needs only the root.
+                    // `statvfs` would tell too, but can wait for every server of a volume.
                     if libc::access(path.as_ptr(), libc::W_OK) != 0 && errno() == libc::EROFS {
                         return Err(libc::EROFS);
                     }

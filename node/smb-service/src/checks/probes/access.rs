@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use proto::pb::ops::v1::Facts;
+use samba::CommandError;
 use samba::config::{SambaConfig, ShareSection};
 use samba::identity::Tools;
 use statedb::ShareName;
@@ -89,7 +90,7 @@ pub(super) fn start(
         if changed_at().contains(&None) {
             return Found::default();
         }
-        last.take_if(|(known, _)| *known != changed_at());
+        last.take_if(|(known, _): &mut ([Option<SystemTime>; 2], _)| *known != changed_at());
         let read = || (changed_at(), tools.share_acls());
         match &last.get_or_insert_with(read).1 {
             Ok(acls) => {
@@ -99,8 +100,12 @@ pub(super) fn start(
             }
             Err(error) => {
                 let text = format!("the ACLs of its shares cannot be compared: {}", chain(error));
+                let finding = match error {
+                    CommandError::Spawn { .. } => Topic::Setup.finding(text + "; install `sharesec`"),
+                    _ => Topic::Untried.finding(text),
+                };
                 last = None;
-                Some(Topic::Untried.finding(text)).into()
+                Some(finding).into()
             }
         }
     });

@@ -166,8 +166,8 @@ impl Incarnation {
         Ok(reply_to(&decision))
     }
 
-    /// If a client of the unprotected `share` reaches the files of a protected one, lets it pass the gate as a
-    /// client of that share. Its opens stay unprotected.
+    /// If a client of the unprotected `share` reaches the files of a protected one, lets it pass the gate as
+    /// a client of that share. Its opens stay unprotected.
     pub(super) async fn enter_unprotected(
         &self,
         connect: TreeConnect,

@@ -13,8 +13,8 @@ use support::health_warning::Topic;
 
 const GUIDE: &str = "docs/operating/mark.md";
 
-/// What the rehearsals of one incarnation have found. A client's root may be its own, and its user may be able
-/// to change the mark there, so what a tree connect finds concerns that tree connect alone.
+/// What the rehearsals of one incarnation have found. A client's root may be its own, and its user may be
+/// able to change the mark there, so what a tree connect finds concerns that tree connect alone.
 #[derive(Debug, Default)]
 pub(crate) struct Marks(Mutex<BTreeMap<ShareName, Trouble>>);
 
