@@ -873,6 +873,11 @@ mod tests {
             let mut cluster = Cluster::new(three);
             for node in (1..=3).map(NodeId) {
                 let (instance, arbiter) = (Instance(rand::random()), Arbiter::SmbCluster);
+                let view = cluster.state.databases().cluster().view;
+                let join = statedb::DatabaseChange::Join { node, instance, view, key_id: b"key".into() };
+                for change in [join, statedb::DatabaseChange::Initialize { member: instance }] {
+                    cluster.apply(&Command::ChangeDatabases(change));
+                }
                 cluster.apply(&Command::RegisterNode { node, instance, arbiter });
             }
             let origin = statedb::Origin { owner: cluster.owner(2), sequence: 1, first_outstanding: 1 };
