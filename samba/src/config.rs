@@ -4,6 +4,8 @@
 //! does not parse `smb.conf` itself, because testparm already resolves includes, defaults and the share
 //! options in `[global]`.
 
+mod access;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -224,6 +226,14 @@ pub struct ShareSection {
     pub dfs_problems: Vec<Problem>,
     /// Whether changes are acknowledged before they are on stable storage (`holdfast:durability = relaxed`).
     pub is_relaxed: bool,
+    /// Whether the administrator has declared the share's file system coherent (`holdfast:coherent = yes`).
+    pub is_declared_coherent: bool,
+    /// The marks on the storage that the cluster may replace (`holdfast:replaces`).
+    pub replaced_marks: String,
+    /// Whether no user may write.
+    pub is_read_only: bool,
+    /// The options that say who may use the share and with which rights, one per line.
+    pub access_rules: String,
 }
 
 impl ShareSection {
@@ -231,6 +241,12 @@ impl ShareSection {
     #[must_use]
     pub fn has_module(&self, name: &str) -> bool {
         self.modules.iter().any(|module| module == name)
+    }
+
+    /// Whether a VFS module reaches the storage without a mount. The share's path is then no local path.
+    #[must_use]
+    pub fn bypasses_kernel(&self) -> bool {
+        ["ceph", "ceph_new", "glusterfs"].iter().any(|module| self.has_module(module))
     }
 
     /// The share's VFS modules that take part in generating its file ids.
@@ -274,7 +290,7 @@ impl ShareSection {
 /// An unprotected share through which clients can reach the files of a protected share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
 #[display(
-    "the unprotected share [{unprotected}] may have files in common with [{protected}], so its clients can change them at another node without breaking a lease"
+    "the unprotected share [{unprotected}] may have files in common with [{protected}], so only the node that serves [{protected}] admits its clients, and their changes there are not synced"
 )]
 pub struct Overlap<'a> {
     unprotected: &'a ShareName,
@@ -549,6 +565,8 @@ impl TestparmOutput {
             maps_file_ids: modules.iter().any(|name| FILE_ID_MODULES.contains(&name.as_str())),
             is_available: self.parameter(section, "available") != yes_or_no(false),
             refusals: self.refusals(section),
+            replaced_marks: self.parameter(section, "holdfast:replaces").to_owned(),
+            access_rules: self.access_rules(section, &modules),
             untried_options: self.untried_options(section, &modules),
             admits_guests: self.is_set(section, "guest ok"),
             has_preexec: !self.parameter(section, "root preexec").is_empty(),
@@ -567,6 +585,10 @@ impl TestparmOutput {
                 .collect(),
             dfs_problems: self.wrong_dfs_options(section).collect(),
             is_relaxed: self.durability(section) == RELAXED,
+            is_declared_coherent: ["yes", "true", "on", "1"]
+                .contains(&&*self.parameter(section, "holdfast:coherent").to_lowercase()),
+            is_read_only: self.is_set(section, "read only")
+                && self.parameter(section, "write list").is_empty(),
         }
     }
 

@@ -7,3 +7,4 @@ pub(crate) mod moves;
 pub(crate) mod registrar;
 pub(crate) mod server_addresses;
 pub(crate) mod storage;
+pub(crate) mod unsafe_shares;

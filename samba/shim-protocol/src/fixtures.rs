@@ -52,6 +52,7 @@ pub fn requests() -> Vec<Request> {
             directory: b"/srv/data".to_vec(),
             device: 0xFD01,
             follows_wide_links: false,
+            bypasses_kernel: false,
         },
         Request::Relaxed { tree_id: 9 },
         Request::LeaveShare { tree_id: 9 },
@@ -92,7 +93,29 @@ pub fn requests() -> Vec<Request> {
     .into_iter()
     .chain(before_a_create())
     .chain(about_changes())
+    .chain(about_common_files())
     .collect()
+}
+
+fn about_common_files() -> [Request; 3] {
+    [
+        Request::EnterFile { tree_id: 9, file: [7; 24] },
+        Request::EnterUnprotected {
+            tree_id: 9,
+            share: b"scans".to_vec(),
+            directory: b"/srv/data/scans".to_vec(),
+            bypasses_kernel: false,
+            file: Some([7; 24]),
+        },
+        Request::CheckMark {
+            share: b"data".to_vec(),
+            inode: 2,
+            found: b"a 0 0 2".to_vec(),
+            replaced: Vec::new(),
+            errno: 30,
+            is_rehearsal: true,
+        },
+    ]
 }
 
 fn about_changes() -> [Request; 2] {
@@ -153,6 +176,8 @@ pub fn replies() -> Vec<Reply> {
         Reply::Retry,
         Reply::Unavailable { is_served_elsewhere: true },
         Reply::AtOtherSite,
+        Reply::WriteMark { mark: b"a 0 0 2".to_vec() },
+        Reply::ForeignStorage { why: b"why".to_vec() },
         Reply::NotDurable,
         Reply::Claimed { known: Some(FILE_STATE), deletes_file: true, has_marked_file: false },
         Reply::Replayed { committed: Some(FILE_STATE.synced) },

@@ -168,8 +168,8 @@ pub enum Request {
     },
     /// Reports that Samba has admitted a client to a file share, but has not accessed the share's storage
     /// yet. If the reply is [`Reply::Proceed`], the tree connect lasts until the process sends
-    /// [`Request::LeaveShare`]. If it is [`Reply::UnprotectedShare`], the process sends no further requests
-    /// about this tree connect.
+    /// [`Request::LeaveShare`]. If it is [`Reply::UnprotectedShare`], the process goes on with
+    /// [`Request::EnterUnprotected`].
     TreeConnect {
         /// The TreeId, which is the key of the tree connect's record.
         tree_id: u32,
@@ -195,6 +195,47 @@ pub enum Request {
         /// Whether clients can follow symbolic links out of the directory without the shim sending another
         /// `EnterShare`.
         follows_wide_links: bool,
+        /// Whether a VFS module reaches the storage without a mount, so that `directory` is no local path.
+        bypasses_kernel: bool,
+    },
+    /// Asks whether a client of a protected share may open a file that has several hard links, and so may
+    /// also be in a share that another node serves.
+    EnterFile {
+        /// The TreeId.
+        tree_id: u32,
+        /// The key of the file in `locking.tdb`.
+        file: [u8; 24],
+    },
+    /// Like [`Request::EnterShare`] or [`Request::EnterFile`], for an unprotected share. The reply is
+    /// [`Reply::UnprotectedShare`] if no protected share has these files. After any other reply, the tree
+    /// connect lasts until the process sends [`Request::LeaveShare`].
+    EnterUnprotected {
+        /// The TreeId.
+        tree_id: u32,
+        /// The name of the share.
+        share: Vec<u8>,
+        /// The share's root, or the directory to which a wide link leads.
+        directory: Vec<u8>,
+        /// Whether a VFS module reaches the storage without a mount.
+        bypasses_kernel: bool,
+        /// The key of a file that has several hard links, if the request is about one.
+        file: Option<[u8; 24]>,
+    },
+    /// Reports the [mark](crate::mark) on the root of a protected share. The reply is [`Reply::Proceed`],
+    /// [`Reply::WriteMark`] or [`Reply::ForeignStorage`].
+    CheckMark {
+        /// The name of the share.
+        share: Vec<u8>,
+        /// The inode of the root.
+        inode: u64,
+        /// The value of the attribute. Empty if there is none.
+        found: Vec<u8>,
+        /// The share's option `holdfast:replaces`.
+        replaced: Vec<u8>,
+        /// The `errno` that says why the mark cannot be written, or 0.
+        errno: u32,
+        /// Whether a rehearsal asks. The root is then that of all clients of the share.
+        is_rehearsal: bool,
     },
     /// Reports that the share of a tree connect has the option `holdfast:durability = relaxed`. It is sent
     /// before the first CREATE in that tree connect. The tree connect stays `relaxed` even if `smb.conf`
@@ -514,8 +555,8 @@ pub enum Reply {
     ///
     /// In reply to [`Request::Deleting`], it means that the file must stay.
     Skip,
-    /// The reply to a [`Request::TreeConnect`] for a share that Holdfast does not protect. The client enters
-    /// the share without passing the gate.
+    /// The reply to a [`Request::TreeConnect`] for a share that Holdfast does not protect. The client passes
+    /// the gate only where it reaches the files of a protected share.
     UnprotectedShare,
     /// A [`Request::Relaxed`] or [`Request::Changing`] was not recorded, so the process must sync each change
     /// before acknowledging it.
@@ -540,6 +581,16 @@ pub enum Reply {
     },
     /// Another site has the current copy of the share. The process refuses the tree connect.
     AtOtherSite,
+    /// The process should write this mark, and then repeat its [`Request::CheckMark`].
+    WriteMark {
+        /// The value of the attribute.
+        mark: Vec<u8>,
+    },
+    /// The storage belongs to another cluster, or to a later generation. The process must not use it.
+    ForeignStorage {
+        /// What has been found and what to do, for operators.
+        why: Vec<u8>,
+    },
     /// The cluster has assigned the reclaimed open to the process. The process now stores the open's record,
     /// and compares the file with `known` to detect unexpected changes.
     Claimed {
@@ -737,9 +788,12 @@ messages!(Request {
     0x28 => LoggingOn,
     0x29 => Deleting { file },
     0x30 => TreeConnect { tree_id, share, is_home, is_smb1 },
-    0x31 => EnterShare { tree_id, directory, device, follows_wide_links },
+    0x31 => EnterShare { tree_id, directory, device, follows_wide_links, bypasses_kernel },
     0x32 => LeaveShare { tree_id },
     0x33 => Relaxed { tree_id },
+    0x69 => EnterFile { tree_id, file },
+    0x6A => EnterUnprotected { tree_id, share, directory, bypasses_kernel, file },
+    0x6B => CheckMark { share, inode, found, replaced, errno, is_rehearsal },
     0x6E => ReclaimWaits { open },
     0x73 => Examined { found },
     0x74 => InDoubt { open },
@@ -756,6 +810,8 @@ messages!(Reply {
     0x87 => Retry,
     0xB0 => Unavailable { is_served_elsewhere },
     0xB1 => AtOtherSite,
+    0xE9 => WriteMark { mark },
+    0xEA => ForeignStorage { why },
     0x88 => Claimed { known, deletes_file, has_marked_file },
     0x89 => Delete(deletion),
     0x8A => Rehearse(rehearsal),
@@ -1048,7 +1104,7 @@ mod tests {
         for (request_id, request) in (1..).zip(requests()) {
             assert_eq!(Request::decode(&encoded_request(&request, request_id)), Ok((request_id, request)));
         }
-        for (request_id, reply) in (u32::MAX - 19..).zip(replies()) {
+        for (request_id, reply) in (u32::MAX - 99..).zip(replies()) {
             assert_eq!(Reply::decode(&encoded_reply(&reply, request_id)), Ok((request_id, reply)));
         }
     }

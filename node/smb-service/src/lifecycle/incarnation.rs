@@ -26,6 +26,7 @@ use crate::opens::orphans::deletions::Deletions;
 use crate::opens::orphans::progress::Reconciled;
 use crate::opens::tree_connects::TreeConnect;
 use crate::opens::tree_connects::gate::{Gate, Root};
+use crate::opens::tree_connects::marks::Reading;
 use crate::process::connection::{ConnectionError, SmbdConnection};
 use crate::process::file_state::{file_of, open_of, stamp_of};
 use crate::process::processes::Processes;
@@ -97,9 +98,13 @@ impl Incarnation {
                 let (share, client) = (share_of(share), connection.client_address());
                 return Ok(self.tree_connect(connect(tree_id), &share, client, is_home, is_smb1).await?);
             }
-            Request::EnterShare { tree_id, ref directory, device, follows_wide_links } => {
-                let root = root_of(directory, device, follows_wide_links);
+            Request::EnterShare { tree_id, ref directory, device, follows_wide_links, bypasses_kernel } => {
+                let root =
+                    Root { follows_wide_links, ..root_of(process, directory, device, bypasses_kernel) };
                 return Ok(self.enter_share(connect(tree_id), &root).await?);
+            }
+            Request::EnterFile { .. } | Request::EnterUnprotected { .. } | Request::CheckMark { .. } => {
+                return self.reply_about_gate(request, connection).await;
             }
             Request::Relaxed { tree_id } => {
                 return Ok(self.gate.tree_connects().note_relaxed(connect(tree_id), &self.opens.smbd));
@@ -167,6 +172,32 @@ impl Incarnation {
             _ => return Err(connection.unexpected(request.name(), "a request").into()),
         }
         Ok(Reply::Proceed)
+    }
+
+    /// Handles the requests about files that another share or another cluster may serve.
+    async fn reply_about_gate(
+        &self,
+        request: &Request,
+        connection: &mut SmbdConnection,
+    ) -> Result<Reply, Refused> {
+        let process = connection.pid();
+        Ok(match *request {
+            Request::EnterFile { tree_id, file } => {
+                self.enter_file(TreeConnect { process, tree_id }, file_of(file)).await?
+            }
+            Request::EnterUnprotected { tree_id, ref share, ref directory, bypasses_kernel, file } => {
+                let (connect, share) = (TreeConnect { process, tree_id }, share_of(share));
+                let root = root_of(process, directory, 0, bypasses_kernel);
+                let client = connection.client_address();
+                self.enter_unprotected(connect, &share, client, &root, file.map(file_of)).await?
+            }
+            Request::CheckMark { ref share, inode, ref found, ref replaced, errno, is_rehearsal } => {
+                let replaced = &String::from_utf8_lossy(replaced);
+                self.check_mark(&share_of(share), inode, &Reading { found, replaced, errno, is_rehearsal })
+                    .await
+            }
+            _ => return Err(Refused::Message),
+        })
     }
 
     /// Handles the requests about pending deletions and examinations.
@@ -262,9 +293,15 @@ impl Incarnation {
 }
 
 /// Converts the fields of a [`Request::EnterShare`]. The shim sends the device number 0 if it is unknown.
-fn root_of(directory: &[u8], device: u64, follows_wide_links: bool) -> Root {
+fn root_of(process: u32, directory: &[u8], device: u64, bypasses_kernel: bool) -> Root {
     let directory = Directory::new(&String::from_utf8_lossy(directory));
-    Root { directory, device: (device != 0).then_some(device), follows_wide_links }
+    Root {
+        directory,
+        device: (device != 0).then_some(device),
+        follows_wide_links: false,
+        bypasses_kernel,
+        process,
+    }
 }
 
 fn share_of(name: &[u8]) -> ShareName {

@@ -21,6 +21,7 @@ use support::mounts::{Mount, Mounts};
 use support::survey::Found;
 
 use super::job::{Attempt, Job, Urgency};
+use crate::opens::tree_connects::gate::common_files::RehearsedRoot;
 
 /// Lets the nodes compare the identity of the root directory of each share.
 pub const ROOT: Kind = Kind {
@@ -206,6 +207,19 @@ impl ShareJobs {
         self.all.values().any(|share| share.standing == Standing::Absent)
     }
 
+    /// Where `smbd` has found each share.
+    pub(super) fn rehearsed_roots(&self) -> BTreeMap<ShareName, RehearsedRoot> {
+        let root = |share: &ShareJob| {
+            let described = share.job.answer().filter(|_| share.has_files()).map(root_of).unwrap_or_default();
+            let device = described.lines().find_map(|line| line.strip_prefix(shim_protocol::DEVICE_LINE));
+            RehearsedRoot {
+                directory: Directory::new(&share.directory.to_string_lossy()),
+                device: device.and_then(|number| number.trim().parse().ok()),
+            }
+        };
+        self.all.iter().map(|(name, share)| (name.clone(), root(share))).collect()
+    }
+
     /// Returns a share that has no conclusive result yet.
     pub(super) fn untried(&self) -> Option<&ShareName> {
         let is_untried = |share: &&ShareJob| share.job.is_urgent() || share.standing == Standing::MayBeEdited;
@@ -313,7 +327,7 @@ impl ShareJob {
     }
 
     fn mount_in<'a>(&self, mounts: &'a Mounts) -> Option<&'a Mount> {
-        mounts.lasting_of(&self.directory).filter(|_| !has_storage_module(&self.section))
+        mounts.lasting_of(&self.directory).filter(|_| !self.section.bypasses_kernel())
     }
 
     /// Replaces the share's directory with the path to which `smbd` has resolved its symbolic links.
@@ -454,10 +468,6 @@ impl ShareJob {
             may_get_volume: self.may_be_mount_point,
         })
     }
-}
-
-fn has_storage_module(section: &ShareSection) -> bool {
-    ["ceph", "ceph_new", "glusterfs"].iter().any(|module| section.has_module(module))
 }
 
 fn errno_of(result: &Rehearsed) -> Option<Errno> {

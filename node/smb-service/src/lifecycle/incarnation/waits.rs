@@ -19,14 +19,17 @@
 //! for a client that has connected to the wrong node.
 
 use cluster::proposer::RequestError;
+use shim_protocol::mark::Mark;
 use shim_protocol::{Reply, TdbError};
-use statedb::{DurableFileId, ShareName};
+use statedb::{DurableFileId, FileKey, ShareName};
+use support::health_warning::Topic;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{info, warn};
 
 use super::Incarnation;
 use crate::opens::tree_connects::TreeConnect;
 use crate::opens::tree_connects::gate::{GateDecision, Root};
+use crate::opens::tree_connects::marks::Reading;
 use crate::process::connection::SmbdConnection;
 use crate::{CLIENT_POLL_INTERVAL, history};
 
@@ -56,7 +59,7 @@ impl Incarnation {
         // If the reply is anything other than `Proceed`, `smbd` will never report the end of this tree
         // connect, so remove it from the gate now. The gate may already know the tree connect if this sidecar
         // has restarted and has read it from Samba's records.
-        if reply != Reply::Proceed && self.gate.share_of(&connect).is_some() {
+        if reply != Reply::Proceed && self.gate.counted_share_of(&connect).is_some() {
             self.gate.leave(&connect).await?;
         }
         Ok(reply)
@@ -94,7 +97,9 @@ impl Incarnation {
     /// Delays a tree connect until this node is the serving node for the share's directory (`root`), and has
     /// placed the share's orphans in Samba's databases.
     pub(super) async fn enter_share(&self, connect: TreeConnect, root: &Root) -> Result<Reply, RequestError> {
-        let Some(share) = self.gate.share_of(&connect) else { return Ok(reply_to(&GateDecision::Undecided)) };
+        let Some(share) = self.gate.counted_share_of(&connect) else {
+            return Ok(reply_to(&GateDecision::Undecided));
+        };
         let deadline = Instant::now() + self.context.held_max();
         // Become the share's serving node before waiting for its orphans to be placed. An orphan that cannot
         // be placed has to be closed, and only the serving node may do that.
@@ -102,7 +107,7 @@ impl Incarnation {
         // The process may have died while `gate.enter` was waiting for the share. The cleanup after its death
         // then found no share to release. In that case, release the share now, so that this node does not
         // keep it without a client.
-        if self.gate.share_of(&connect).is_none() {
+        if self.gate.counted_share_of(&connect).is_none() {
             self.gate.release([share.clone()].into()).await?;
         }
         if decision != GateDecision::Enter {
@@ -125,6 +130,74 @@ impl Incarnation {
         }
         self.context.history.failovers.admitted();
         Ok(Reply::Proceed)
+    }
+
+    /// Judges the mark on a share's root, which has this inode.
+    pub(super) async fn check_mark(&self, share: &ShareName, inode: u64, reading: &Reading<'_>) -> Reply {
+        let replica = &self.context.replica;
+        // A new cluster gets its id from its first leader.
+        let has_id = async {
+            while replica.members().cluster_id == 0 {
+                sleep(CLIENT_POLL_INTERVAL).await;
+            }
+        };
+        if timeout(crate::HELD_MAX, has_id).await.is_err() {
+            return reply_to(&GateDecision::Undecided);
+        }
+        let own = Mark { cluster: replica.members().cluster_id, generation: self.context.generation, inode };
+        let reply = self.gate.marks.judge(share, own, reading);
+        if let Reply::ForeignStorage { why } = &reply
+            && !reading.is_rehearsal
+        {
+            let why = String::from_utf8_lossy(why).into_owned();
+            warn!(%share, "refusing a client: {why}");
+            self.context.problems.note_refusal(Topic::Clients, [share.clone()].into(), why);
+        }
+        reply
+    }
+
+    /// Delays the opening of a file with several hard links, until no other node serves it.
+    pub(super) async fn enter_file(
+        &self,
+        connect: TreeConnect,
+        file: FileKey,
+    ) -> Result<Reply, RequestError> {
+        let Some(share) = self.gate.counted_share_of(&connect) else {
+            return Ok(reply_to(&GateDecision::Undecided));
+        };
+        let decision = self.gate.enter_file(&share, file).await?;
+        // As in `enter_share`, the process may have died meanwhile.
+        self.gate.release([share].into()).await?;
+        Ok(reply_to(&decision))
+    }
+
+    /// If a client of the unprotected `share` reaches the files of a protected one, lets it pass the gate as
+    /// a client of that share. Its opens stay unprotected.
+    pub(super) async fn enter_unprotected(
+        &self,
+        connect: TreeConnect,
+        share: &ShareName,
+        client: &str,
+        root: &Root,
+        file: Option<FileKey>,
+    ) -> Result<Reply, RequestError> {
+        let Some(protected) = self.gate.protected_share_at(share, root, file).await else {
+            return Ok(Reply::UnprotectedShare);
+        };
+        if self.gate.counted_share_of(&connect).is_none() {
+            if !self.gate.tree_connects().note_unprotected(connect, &protected, &self.opens.smbd) {
+                return Ok(reply_to(&GateDecision::Undecided));
+            }
+            let _held = self.gate.hold(connect.process);
+            let decision = self.bring_storage(connect, &protected, client).await?;
+            if decision != GateDecision::Enter {
+                return Ok(reply_to(&decision));
+            }
+        }
+        match file {
+            Some(file) => self.enter_file(connect, file).await,
+            None => self.enter_share(connect, root).await,
+        }
     }
 
     /// Waits until the opens of crashed processes can be reclaimed. A client may reconnect before its old
@@ -173,7 +246,7 @@ fn reply_to(decision: &GateDecision) -> Reply {
     match decision {
         GateDecision::Enter => Reply::Proceed,
         GateDecision::NotMounted => Reply::Retry,
-        GateDecision::ServedBy(_) => Reply::Unavailable { is_served_elsewhere: true },
+        GateDecision::ServedBy(_) | GateDecision::Foreign => Reply::Unavailable { is_served_elsewhere: true },
         GateDecision::Drained => {
             info!("refusing a tree connect: this node is drained or unhealthy; see `holdfast status`");
             Reply::Unavailable { is_served_elsewhere: false }

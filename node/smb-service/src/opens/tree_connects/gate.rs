@@ -5,9 +5,10 @@
 
 mod address_holder;
 pub(crate) mod any_node;
+pub(crate) mod common_files;
 pub(crate) mod serving_node;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::path::Path;
 use std::sync::Arc;
@@ -16,15 +17,17 @@ use std::time::Duration;
 
 use cluster::proposer::{Proposer, RequestError};
 use cluster::replica::Replica;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, ready};
 use parking_lot::{Mutex, MutexGuard};
-use statedb::{Directory, NodeId, Owner, ShareName, State, StorageState};
+use statedb::{Directory, FileKey, NodeId, Owner, ShareName, State, StorageState};
 use support::checks::Probe;
 use support::health_warning::Topic;
-use support::mounts::MountTable;
+use support::mounts::{MountTable, Mounts};
 use tokio::sync::watch;
 use tracing::warn;
 
+use self::common_files::RehearsedRoot;
+use super::marks::Marks;
 use super::{Journal, TreeConnect, TreeConnects};
 use crate::HELD_MAX;
 use crate::context::Context;
@@ -44,6 +47,10 @@ pub(crate) struct Root {
     pub device: Option<u64>,
     /// Whether clients can follow links out of the directory.
     pub follows_wide_links: bool,
+    /// Whether a VFS module reaches the storage without a mount, so that the directory is no local path.
+    pub bypasses_kernel: bool,
+    /// The process of `smbd` in whose mount table the directory is.
+    pub process: u32,
 }
 
 /// The decision about a tree connect.
@@ -57,6 +64,8 @@ pub(crate) enum GateDecision {
     Drained,
     /// Another site has the current copy of the share.
     AtOtherSite,
+    /// The storage has the mark of another cluster, or of a later generation.
+    Foreign,
     /// The share is moving.
     Moving,
     /// The storage of the share may not be mounted yet. `smbd` has to retry.
@@ -91,6 +100,27 @@ pub(crate) trait GatePolicy: Debug + Send + Sync {
         root: &'a Root,
     ) -> BoxFuture<'a, Result<GateDecision, RequestError>>;
 
+    /// Performs the part of [`Gate::enter_file`] that depends on the topology.
+    fn enter_file<'a>(
+        &'a self,
+        gate: &'a Gate,
+        share: &'a ShareName,
+        file: FileKey,
+    ) -> BoxFuture<'a, Result<GateDecision, RequestError>>;
+
+    /// Whether only one node at a time may serve the files of `share` at `root`.
+    fn needs_one_node<'a>(&'a self, _: &'a Gate, _share: &'a ShareName, _: &'a Root) -> BoxFuture<'a, bool> {
+        Box::pin(ready(true))
+    }
+
+    /// Notes the shares into which an earlier run of this sidecar has admitted clients.
+    fn resume(&self, _entered: BTreeSet<ShareName>) {}
+
+    /// Performs the part of [`Gate::wrongly_entered`] that depends on the topology.
+    fn wrongly_entered<'a>(&'a self, _: &'a Gate, _: &'a Mounts) -> BoxFuture<'a, BTreeSet<ShareName>> {
+        Box::pin(ready(BTreeSet::new()))
+    }
+
     /// Performs the part of [`Gate::release`] that depends on the topology.
     fn release<'a>(
         &'a self,
@@ -111,6 +141,9 @@ pub(crate) struct Gate {
     mounts: Arc<MountTable>,
     tree_connects: Mutex<TreeConnects>,
     journal: Option<Journal>,
+    pub(crate) marks: Marks,
+    /// Where the last rehearsals have found the protected shares.
+    pub(crate) rehearsed_roots: Mutex<BTreeMap<ShareName, RehearsedRoot>>,
     /// The processes whose tree connect waits for the storage.
     held: Mutex<BTreeSet<u32>>,
     policy: Box<dyn GatePolicy>,
@@ -149,6 +182,7 @@ impl Gate {
         // run.
         let drain = opens.replica.read(|state| drain_of(state, opens.replica.id()));
         let emptied = drain.filter(|_| tree_connects.processes().is_empty());
+        policy.resume(tree_connects.entered().cloned().collect());
         Self {
             empties_for: AtomicU64::new(emptied.unwrap_or_default()),
             has_left_shares: watch::Sender::new(drain.is_some()),
@@ -160,6 +194,8 @@ impl Gate {
             opens,
             context: context.clone(),
             mounts,
+            marks: Marks::default(),
+            rehearsed_roots: Mutex::default(),
             held: Mutex::default(),
             tree_connects: Mutex::new(tree_connects),
             policy,
@@ -245,6 +281,11 @@ impl Gate {
     /// Delays a tree connect that has passed `admit`, until the client either may open the files at `root` or
     /// is refused.
     pub(crate) async fn enter(&self, share: &ShareName, root: &Root) -> Result<GateDecision, RequestError> {
+        // With a VFS module, `smbd` cannot read the mark before the client's first request.
+        if let Some(why) = self.marks.refusal(share) {
+            self.context.problems.note_refusal(Topic::Clients, [share.clone()].into(), why);
+            return Ok(GateDecision::Foreign);
+        }
         let path = Path::new(root.directory.as_str());
         // Each storage mount point above or below the share's path must be mounted, or the client is refused.
         // If the share's path is `/`, ignore the mount points below it, because VFS modules use `/` for the
@@ -259,6 +300,24 @@ impl Gate {
             }
         }
         self.policy.enter(self, share, root).await
+    }
+
+    /// Delays the opening of a file with several hard links, until no other node serves it or the client is
+    /// refused.
+    pub(crate) async fn enter_file(
+        &self,
+        share: &ShareName,
+        file: FileKey,
+    ) -> Result<GateDecision, RequestError> {
+        self.policy.enter_file(self, share, file).await
+    }
+
+    /// Returns the shares whose clients must leave this node, because the gate would not admit them any more.
+    /// `mounts` are those of `smbd`.
+    pub(crate) async fn wrongly_entered(&self, mounts: &Mounts) -> BTreeSet<ShareName> {
+        let mut foreign = BTreeSet::from_iter(self.tree_connects().entered().cloned());
+        foreign.retain(|share| self.marks.refusal(share).is_some());
+        if foreign.is_empty() { self.policy.wrongly_entered(self, mounts).await } else { foreign }
     }
 
     /// Reports that a tree connect is refused, because placing the orphans of these shares takes too long.
@@ -313,6 +372,7 @@ impl Gate {
             journal.remove(*connect);
         }
         let left = self.tree_connects().remove(connect);
+        self.tree_connects().forget_unprotected(|other| other == connect, &self.smbd);
         self.has_left(connect.process, left.into_iter().collect()).await
     }
 
@@ -322,6 +382,7 @@ impl Gate {
             self.tree_connects().of_process(process).for_each(|(connect, _)| journal.remove(*connect));
         }
         let left = self.tree_connects().remove_all(process);
+        self.tree_connects().forget_unprotected(|connect| connect.process == process, &self.smbd);
         self.has_left(process, left).await
     }
 
@@ -358,6 +419,12 @@ impl Gate {
 
     /// The share of a tree connect; `None` if the share is not protected.
     pub(crate) fn share_of(&self, connect: &TreeConnect) -> Option<ShareName> {
+        let is_protected = !self.tree_connects().unprotected.contains(connect);
+        if is_protected { self.counted_share_of(connect) } else { None }
+    }
+
+    /// Like [`Self::share_of`], but for an unprotected share, the protected one whose files it reaches.
+    pub(crate) fn counted_share_of(&self, connect: &TreeConnect) -> Option<ShareName> {
         self.tree_connects().share_of(connect).cloned()
     }
 
