@@ -70,6 +70,7 @@ Exit codes:
   1  The command failed. The reason is printed to standard error.
   2  The command line is invalid.
   3  The command succeeded, but found something that needs attention.
+  4  `init` or `join` failed, and could not put everything back.
 `status`, `doctor` and `ready` use Nagios exit codes: 0 OK, 1 warning, 2 critical, 3 unknown.";
 
 /// Keeps the durable handles of SMB clients alive when their file server node dies.
@@ -188,6 +189,9 @@ const GROUPS: &[(&str, &[&str])] = &[
 /// The exit code when something needs attention.
 const NEEDS_ATTENTION: u8 = 3;
 
+/// The exit code when a failed setup has left changes behind.
+const NOT_PUT_BACK: u8 = 4;
+
 /// systemd sets this environment variable for each start of a service (systemd.exec(5)).
 const SET_BY_SYSTEMD: &str = "INVOCATION_ID";
 
@@ -264,6 +268,9 @@ pub fn main(newest_version: ClusterVersion) -> ExitCode {
     let message = output::without_controls(&chain(error.as_ref()).to_string());
     if !message.is_empty() {
         eprintln!("holdfast: {message}");
+    }
+    if error.is::<activation::NotPutBack>() {
+        return ExitCode::from(NOT_PUT_BACK);
     }
     if error.is::<NeedsAttention>() { ExitCode::from(NEEDS_ATTENTION) } else { ExitCode::FAILURE }
 }

@@ -4,6 +4,11 @@
 //! not parse `smb.conf` itself, because testparm already resolves includes, defaults and the share options in
 //! `[global]`.
 
+mod comparison;
+mod dropped_modules;
+mod networks;
+mod server;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,6 +19,8 @@ use shim_protocol::paths::fixed_part;
 use statedb::{Directory, ShareName};
 use thiserror::Error;
 
+pub use self::dropped_modules::DroppedModules;
+pub use self::server::{Passdb, lacks_cluster_support};
 use crate::process::{self, CommandError};
 
 /// The timeout for `smbd -b`, and for testparm without the registry shares, which normally takes about 20 ms.
@@ -78,9 +85,6 @@ const NEEDED_FOR_DFS: [(&str, bool); 2] = [("msdfs root", true), ("msdfs shuffle
 /// Unless this option is enabled, smbd does not answer requests for DFS referrals.
 const HOST_MSDFS: &str = "host msdfs";
 
-/// With this option, smbd does not listen on addresses that are added after its start.
-const BIND_INTERFACES_ONLY: &str = "bind interfaces only";
-
 /// If this option is enabled, smbd still grants durable handles, but a handle that holds byte-range locks
 /// does not survive a disconnect.
 const POSIX_LOCKING: &str = "posix locking";
@@ -113,12 +117,12 @@ pub struct SambaConfig {
     pub lock_directory: PathBuf,
     /// The directory in which a running smbd keeps its process id, as `smbd.pid`.
     pub pid_directory: PathBuf,
-    /// The directory of `secrets.tdb` and `passdb.tdb`.
+    /// The directory of `secrets.tdb`.
     pub private_dir: PathBuf,
     /// Set if the server is a member of a domain, and so needs winbindd.
     pub domain: Option<Domain>,
-    /// Whether the server's local users are in `passdb.tdb`.
-    pub has_own_passdb: bool,
+    /// Where the server keeps its local users.
+    pub passdb: Passdb,
     /// The global options that shape the response to a NEGOTIATE, with their values. The values are in upper
     /// case, except for absolute paths.
     pub server_options: Vec<(&'static str, String)>,
@@ -126,9 +130,6 @@ pub struct SambaConfig {
     pub logon_options: Vec<(&'static str, String)>,
     /// Set if this smbd belongs to a CTDB cluster.
     pub clustering: Option<Clustering>,
-    /// Set if an option makes smbd ignore IP addresses that are added after it has started, so that clients
-    /// cannot connect to those addresses. The `Problem` names the option.
-    pub address_problem: Option<Problem>,
     /// The file shares that have their own section in `smb.conf`, in the order in which they appear. This
     /// includes `[homes]` and the shares that are defined in Samba's registry.
     pub shares: Vec<ShareSection>,
@@ -362,7 +363,7 @@ impl SambaConfig {
             pid_directory: global("pid directory").into(),
             private_dir: global("private dir").into(),
             domain: dump.domain(),
-            has_own_passdb: global("passdb backend") == "tdbsam",
+            passdb: Passdb::of(&dump),
             server_options: OF_SERVER.map(compared).into(),
             logon_options: (OF_LOGON.map(compared).into_iter())
                 .chain(
@@ -371,7 +372,6 @@ impl SambaConfig {
                 )
                 .collect(),
             clustering: is_clustered.then(clustering),
-            address_problem: dump.wrong_among(GLOBAL, &[(BIND_INTERFACES_ONLY, false)]).next(),
             shares: dump.shares().map(|section| dump.share(section)).collect(),
             usershares: dump.usershares(),
             printed,

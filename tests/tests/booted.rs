@@ -109,14 +109,18 @@ impl Machine {
         out
     }
 
-    /// Runs a command, and saves each join token that it prints to a file in `self.shared`. Each file is
-    /// named after the placeholder that the guides use for that token, such as `VOTER_TOKEN`.
+    /// Runs a command, and saves each join token that it prints to a file in `self.shared`. The files are
+    /// called `VOTER_TOKEN` and `FILE_SERVER_TOKEN`.
     #[track_caller]
-    fn keep_tokens(&self, command: &str) -> String {
+    pub(crate) fn keep_tokens(&self, command: &str) -> String {
         let printed = self.run(command);
-        for token in printed.lines().filter_map(|line| line.trim().strip_prefix("holdfast join ")) {
-            let placeholder = if token.starts_with("voter.") { "VOTER_TOKEN" } else { "FILE_SERVER_TOKEN" };
-            fs::write(self.shared.join(placeholder), token).unwrap();
+        for token in printed
+            .lines()
+            .filter(|line| line.contains(".v2."))
+            .filter_map(|line| line.split(' ').next_back())
+        {
+            let file = if token.starts_with("voter.") { "VOTER_TOKEN" } else { "FILE_SERVER_TOKEN" };
+            fs::write(self.shared.join(file), token).unwrap();
         }
         printed
     }
@@ -288,8 +292,9 @@ fn run_adapted(machine: &Machine, command: &str, machines: &[Machine]) -> String
         // Its exit code is that of the cluster, which a guide may not have finished yet.
         ["holdfast", "doctor"] => machine.run("holdfast doctor || test $? != 3"),
         ["holdfast", "token", "create", ..] => machine.keep_tokens(command),
-        ["holdfast", "join", placeholder, ..] => {
-            let mut command = command.replace(placeholder, &format!("$(cat {placeholder})"));
+        ["holdfast", "join", ..] => {
+            let token = if machine.name == "vote" { "VOTER_TOKEN" } else { "FILE_SERVER_TOKEN" };
+            let mut command = format!("{command} <{token}");
             if machine.shares_network {
                 command += &format!(" --address {}", machine.address);
             }

@@ -274,12 +274,7 @@ async fn every_command_answers_its_question() {
     let init = ["--config", &of_server, "--name", "a", "--address", "127.0.0.1"];
     assert_says(
         &printed(&operator.run("init", &init), 0),
-        &[
-            "a (127.0.0.1:7400) is node 1",
-            "holdfast run",
-            "holdfast join file-server.",
-            "holdfast join voter.",
-        ],
+        &["a (127.0.0.1:7400) is node 1", "holdfast run", "    file-server.v2.", "    voter.v2."],
     );
     let token = &operator.json("token create", &["file-server", "--config", &of_server])[0];
     let joined = operator.run("join", &[token["token"].as_str().unwrap(), "--config", &of_server]);

@@ -33,8 +33,8 @@ fn three_commands_lead_from_plain_samba_to_a_green_status_with_a_public_address(
         package(site.dir());
         let mut machines = MACHINES.map(|machine| Machine::boot_connected(machine, site.dir()));
         machines[0].serve(&site, "");
-        machines[1].configure_samba(&site, "netbios name = FILES2");
-        machines[1].run("systemctl restart smbd");
+        machines[1].configure_samba(&site, "");
+        machines[1].run("sed -i '/netbios name/d' /etc/samba/smb.conf && systemctl restart smbd");
         let guide = steps("pair.md", "Set up");
         let (installation, setup) = guide.split_first().unwrap();
         follow(installation, &machines);

@@ -41,33 +41,33 @@ pub(crate) fn configuration(dir: &Path) -> String {
 }
 
 /// A directory and an address that stand for a machine.
-struct Host {
+pub(crate) struct Host {
     sidecar: Option<ProcessGroup>,
-    name: &'static str,
-    address: String,
-    dir: TempDir,
+    pub(crate) name: &'static str,
+    pub(crate) address: String,
+    pub(crate) dir: TempDir,
 }
 
 impl Host {
-    fn new(name: &'static str) -> Self {
+    pub(crate) fn new(name: &'static str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("holdfast.toml"), configuration(dir.path())).unwrap();
         Self { sidecar: None, name, address: net::free_endpoint().to_string(), dir }
     }
 
     /// The running first node of a new cluster.
-    fn founder(options: &str) -> Self {
+    pub(crate) fn founder(options: &str) -> Self {
         let mut host = Self::new("first");
         host.run(&format!("init --name first --address {} {options}", host.address)).unwrap();
         host.start();
         host
     }
 
-    fn path(&self, file: &str) -> PathBuf {
+    pub(crate) fn path(&self, file: &str) -> PathBuf {
         self.dir.path().join(file)
     }
 
-    fn config(&self) -> Config {
+    pub(crate) fn config(&self) -> Config {
         Config::load(&self.path("holdfast.toml")).unwrap()
     }
 
@@ -75,7 +75,7 @@ impl Host {
         fs::read(self.path("clusterd.key")).ok()
     }
 
-    fn command(&self, arguments: &str) -> Command {
+    pub(crate) fn command(&self, arguments: &str) -> Command {
         let mut command = Command::new(PROGRAM);
         command.env(RUN_AS, RUN_AS_HOLDFAST).args(arguments.split_whitespace()).stdin(Stdio::null());
         command.arg("--config").arg(self.path("holdfast.toml"));
@@ -84,8 +84,12 @@ impl Host {
 
     /// Runs `holdfast` with `arguments`. On success, returns its standard output. On failure, the error
     /// contains both its standard output and its standard error.
-    fn run(&self, arguments: &str) -> Result<String, String> {
-        let ended = self.command(arguments).output().unwrap();
+    pub(crate) fn run(&self, arguments: &str) -> Result<String, String> {
+        Self::result_of(&mut self.command(arguments))
+    }
+
+    fn result_of(command: &mut Command) -> Result<String, String> {
+        let ended = command.output().unwrap();
         let printed = String::from_utf8(ended.stdout).unwrap();
         if ended.status.success() {
             Ok(printed)
@@ -95,30 +99,31 @@ impl Host {
     }
 
     /// Starts the sidecar, and waits until it has the state of the cluster.
-    fn start(&mut self) {
+    pub(crate) fn start(&mut self) {
         self.sidecar = Some(ProcessGroup::spawn(self.command("run")).unwrap());
         wait::blocking_until!(self.run("settings show"), "the settings at {}", self.name);
     }
 
-    fn kill(&mut self) {
+    pub(crate) fn kill(&mut self) {
         self.sidecar.take().unwrap().kill().unwrap();
     }
 
-    fn documents(&self, arguments: &str) -> Vec<Value> {
+    pub(crate) fn documents(&self, arguments: &str) -> Vec<Value> {
         let printed = self.run(&format!("{arguments} --output json")).unwrap();
         printed.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
-    fn token(&self, options: &str) -> Token {
+    pub(crate) fn token(&self, options: &str) -> Token {
         self.documents(&format!("token create {options}"))[0]["token"].as_str().unwrap().parse().unwrap()
     }
 
-    fn join(&self, token: &Token) -> Result<String, String> {
-        self.run(&format!("join {token} --name {} --address {}", self.name, self.address))
+    pub(crate) fn join(&self, token: &Token) -> Result<String, String> {
+        let mut command = self.command(&format!("join --name {} --address {}", self.name, self.address));
+        Self::result_of(command.env("HOLDFAST_TOKEN", token.to_string()))
     }
 
     #[track_caller]
-    fn assert_refused(&self, token: &Token, why: &str) {
+    pub(crate) fn assert_refused(&self, token: &Token, why: &str) {
         let refusal = self.join(token).unwrap_err();
         assert!(refusal.contains(why), "{refusal}");
         assert!(self.key().is_none() && !self.path("tls").exists() && !self.path("node.toml").exists());
@@ -158,7 +163,8 @@ fn an_expired_revoked_or_misused_token_and_a_false_cluster_are_refused() {
     make_dir(&with_old_data.path("data_dir/log"));
     with_old_data.assert_refused(&token, "From 0.3.0 or earlier");
     let impostor = Host::new("first");
-    let refusal = impostor.run(&format!("join {token} --name first --address 192.0.2.77")).unwrap_err();
+    let mut join = impostor.command("join --name first --address 192.0.2.77");
+    let refusal = Host::result_of(join.env("HOLDFAST_TOKEN", token.to_string())).unwrap_err();
     assert!(refusal.contains("node 1 has this name"), "{refusal}");
     let other = Host::founder("");
     let redirected = Token { address: other.address.clone(), ..token.clone() };
@@ -232,7 +238,9 @@ async fn no_damaged_request_gets_a_voter_the_key_or_stops_the_sidecar() {
     join::ask(&token, &(&request).into()).await.unwrap().0.expect_err("it asks for the key");
     let preview = Request { is_preview: true, ..request.clone() };
     let grant = join::ask(&token, &(&preview).into()).await.unwrap().0.unwrap();
-    assert_eq!((grant.key.len(), grant.preview.unwrap().encoded_len()), (0, 0), "it has got the accounts");
+    let preview = grant.preview.unwrap();
+    assert!(grant.key.is_empty() && preview.key_hash.is_empty());
+    assert!(preview.facts.is_empty() && preview.users.is_none(), "it has got the accounts");
     request.applicant = Some(applicant);
     let sound = JoinRequest::from(&request).encode_to_vec();
     let mut granted = 0;
@@ -337,7 +345,7 @@ fn an_interrupted_init_is_repeated() {
     assert!(!first.command(&init).stdout(full).status().unwrap().success());
     let key = first.key().unwrap();
 
-    assert!(first.run(&init).unwrap().contains("holdfast join voter."));
+    assert!(first.run(&init).unwrap().contains("    voter.v2."));
     assert_eq!(first.key().unwrap(), key);
     first.start();
     assert!(first.run(&init).unwrap_err().contains("a node already"));

@@ -44,6 +44,7 @@ mod rebuilt_node;
 mod reference;
 mod report;
 mod second_site;
+mod setup;
 mod site_faults;
 mod slow_disks_and_cut_links;
 mod timeout;

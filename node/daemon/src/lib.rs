@@ -6,6 +6,7 @@
 pub mod api;
 pub mod config;
 mod files;
+mod listening;
 pub mod node_file;
 pub mod placements;
 pub mod setup;
@@ -233,6 +234,10 @@ async fn run_until_stopped(
         let list = Arc::clone(&addresses.entries);
         tasks::spawn("keep-addresses", public_addresses::keep(list, Arc::clone(&lease)))
     });
+    // An `smbd` that is starting waits for the list, and Raft may need long to start.
+    if let Some(samba) = config.samba.as_ref().filter(|_| resumed.is_none()) {
+        listening::publish(&samba.run_dir, &addresses).await;
+    }
     let parts = Arc::new(start_parts(config, transport, lease, addresses, newest_version).await?);
     let stop = CancellationToken::new();
     parts.start_survey(&stop);
@@ -468,6 +473,13 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     spawn_until(stop, "monitor-hooks", Arc::clone(&hooks).monitor(survey, checks));
     spawn_lasting("node-hooks", hooks.follow_nodes(stop.clone()));
     spawn_until(stop, "address-list", Arc::clone(&parts.addresses).run(parts.config.node.data_dir.clone()));
+    if let Some(samba) = &parts.config.samba {
+        spawn_until(
+            stop,
+            "listening",
+            listening::follow(samba.run_dir.clone(), Arc::clone(&parts.addresses)),
+        );
+    }
     if !parts.config.is_remote() {
         let judge = Arc::clone(parts);
         let addresses = Arc::clone(&parts.own_addresses).run(move || judge.able_to_take_over());

@@ -14,4 +14,5 @@ pub mod from_secret;
 pub mod inspection;
 pub mod joining;
 pub mod smb_conf;
+pub mod snapshot;
 pub mod tokens;

@@ -3,26 +3,39 @@
 //! Samba is changed only with the administrator's consent. Starting the sidecar can need consent too, because
 //! the sidecar terminates any `smbd` that runs without the shim. If the command does not carry out a step, it
 //! prints the step for the administrator.
+//!
+//! The activation is a transaction. [`Activation::plan`] tries what can be tried without a change. If a step
+//! fails all the same, or Samba does not serve as before, the steps are taken back.
 
+mod rollback;
+mod systemd;
+mod verification;
+
+use std::collections::BTreeSet;
 use std::io::{self, IsTerminal};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{fmt, fs};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
 use daemon::config::Config;
-use daemon::setup::smb_conf::{self, Line};
+use daemon::setup::smb_conf::{self, Edit, Line};
 use proto::pb::join::v1::Site;
-use proto::pb::ops::v1::SettingsRequest;
-use samba::config::SambaConfig;
+use proto::pb::ops::v1::{NodeStatus, SettingsRequest};
+use samba::config::{DroppedModules, Problem, SambaConfig as SmbConf, lacks_cluster_support};
 use samba::running::{self, RunningSmbd};
+use smb_service::config::SambaConfig;
 use smb_service::installation::SHIM;
 use support::error_chain::chain;
-use support::program;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
+use self::rollback::mount_points;
+pub(super) use self::rollback::{NotPutBack, OnFailure};
+use self::systemd::{is_active, is_enabled, smbd_unit, systemctl};
+use self::verification::{Accounts, Original, require_service};
 use super::connect::{ask, connect_to_socket};
 use super::findings::{Findings, Grade, text};
 use super::from_ctdb;
@@ -33,6 +46,9 @@ use super::samba_check::RUNNING_SMBD;
 /// The timeout for one step. It allows for the 90 s that systemd gives a service, and for the minute that a
 /// new node may need to become a voter.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How long Samba may take to serve, once systemd has started it.
+const SERVICE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// How long a step may wait before the command says why.
 const SILENT_FOR: Duration = Duration::from_secs(3);
@@ -64,13 +80,22 @@ pub(super) enum Position {
 }
 
 /// The steps that put this node into service.
-pub(super) struct Activation<'a> {
-    config: &'a Config,
-    position: Position,
+pub(super) struct Activation {
     /// Whether Samba still uses CTDB although `clusterd` is configured.
     pub(super) ctdb_serves: bool,
     steps: Vec<Step>,
-    lines: Vec<Line>,
+    /// Samba's configuration before the edit, if it can be read.
+    conf: Option<SmbConf>,
+    edit: Option<Edit>,
+    /// The public addresses at which Samba has to listen.
+    public: Vec<IpAddr>,
+    /// The units of Samba that run now.
+    running_units: Vec<&'static str>,
+    /// Where the storage of the shares is mounted now.
+    mount_points: BTreeSet<String>,
+    /// The state of Holdfast's unit now.
+    was_enabled: bool,
+    was_active: bool,
     has_units: bool,
     may_start: bool,
     may_write: bool,
@@ -82,10 +107,11 @@ enum Step {
     WriteSmbConf,
     /// Starts Holdfast by running `systemctl` with these arguments.
     StartHoldfast(&'static str),
-    /// Stops, starts or restarts Samba by running `systemctl` with these arguments.
-    ControlSamba(String),
-    /// Imports the first file server's databases from these directories.
-    Import([String; 2]),
+    /// Stops these units.
+    StopSamba(String),
+    StartSamba(String),
+    /// Imports these databases of the first file server.
+    Import(Vec<PathBuf>),
 }
 
 impl fmt::Display for Step {
@@ -93,9 +119,11 @@ impl fmt::Display for Step {
         match self {
             Self::WriteSmbConf => f.write_str("add the lines above to smb.conf"),
             Self::StartHoldfast(arguments) => write!(f, "systemctl {arguments}"),
-            Self::ControlSamba(arguments) => write!(f, "systemctl {arguments}"),
-            Self::Import([state, private]) => {
-                write!(f, "holdfast databases import --replace {state} {private}")
+            Self::StopSamba(units) => write!(f, "systemctl stop {units}"),
+            Self::StartSamba(units) => write!(f, "systemctl start {units}"),
+            Self::Import(files) => {
+                f.write_str("holdfast databases import --replace")?;
+                files.iter().try_for_each(|file| write!(f, " {}", quoted(file)))
             }
         }
     }
@@ -103,12 +131,13 @@ impl fmt::Display for Step {
 
 const ENABLE: Step = Step::StartHoldfast("enable --now holdfast");
 
-impl<'a> Activation<'a> {
-    /// Examines Samba and shows the lines that `smb.conf` lacks. In an interactive session, also asks for
-    /// consent. Nothing is changed yet.
+impl Activation {
+    /// Examines Samba, tries the lines that `smb.conf` lacks, and shows them. In an interactive session, also
+    /// asks for consent. Nothing is changed yet.
     pub(super) fn plan(
-        config: &'a Config,
+        config: &Config,
         site: &Site,
+        public: &[IpAddr],
         position: Position,
         consent: &Consent,
     ) -> anyhow::Result<Self> {
@@ -117,11 +146,15 @@ impl<'a> Activation<'a> {
         let has_units =
             config.path == Path::new(PACKAGED_CONFIG) && Path::new("/run/systemd/system").exists();
         let mut this = Self {
-            config,
-            position,
             ctdb_serves: false,
             steps: vec![ENABLE],
-            lines: Vec::new(),
+            conf: None,
+            edit: None,
+            public: public.to_vec(),
+            running_units: Vec::new(),
+            mount_points: BTreeSet::new(),
+            was_enabled: has_units && is_enabled("holdfast"),
+            was_active: has_units && is_active("holdfast"),
             has_units,
             may_start: has_units && !consent.no_start,
             may_write: consent.write_smb_conf,
@@ -131,13 +164,13 @@ impl<'a> Activation<'a> {
         let file = samba.smb_conf.display();
         // An unreadable `smb.conf` is not an error. It may be on storage that another node has mounted, or
         // reading it may require `clusterd`.
-        let conf = SambaConfig::read(&samba.testparm, &samba.smb_conf)
+        let conf = SmbConf::read(&samba.testparm, &samba.smb_conf)
             .and_then(|conf| conf.with_defaults_of(&samba.smbd))
             .inspect_err(|error| {
                 eprintln!("warning: {file} is neither checked nor changed: {}", chain(error))
             })
             .ok();
-        let uses_other_daemon = |conf: &SambaConfig| {
+        let uses_other_daemon = |conf: &SmbConf| {
             // If `smb.conf` enables clustering on the first node, assume that Samba uses CTDB even if CTDB is
             // stopped and its socket is missing. Otherwise this node would import its local databases instead
             // of CTDB's.
@@ -154,23 +187,71 @@ impl<'a> Activation<'a> {
         );
         this.ctdb_serves = samba.clusterd.is_some()
             && (site.ctdb_serves || is_active("ctdb") || conf.as_ref().is_some_and(uses_other_daemon));
-        this.lines =
-            conf.iter().flat_map(|conf| smb_conf::missing(samba, conf, site, this.ctdb_serves)).collect();
-        if !this.lines.is_empty() {
-            print(&format!("\n{file} needs these lines in [global]:\n\n{}", with_costs(&this.lines)))?;
-            this.may_write = this.may_write || confirms("Add them?")?;
+        if let Some(conf) = &conf {
+            this.require_suitable(samba, conf)?;
+            this.plan_edit(samba, conf, site)?;
+            this.mount_points = mount_points(conf)?;
+        } else if let Some(paths) = samba.clusterd_paths().filter(|_| position == Position::First) {
+            ensure!(
+                this.ctdb_serves || clusterd::backup::current(&paths)?.is_some(),
+                "the cluster would have none of Samba's users, because {file} cannot be read"
+            );
         }
         if this.may_start && !this.may_restart && !this.ctdb_serves {
             this.may_restart = confirms(
                 "Restart Samba? Its clients lose their open files once. Say no if Pacemaker manages it.",
             )?;
         }
-        this.steps = this.steps_with_samba(conf.as_ref());
-        this.steps.retain(|step| *step != Step::WriteSmbConf || !this.lines.is_empty());
+        let import =
+            conf.as_ref().map(|conf| databases_to_import(config, conf, position)).unwrap_or_default();
+        if !import.is_empty() && !this.ctdb_serves {
+            clusterd::transfer::check(&import).context("the cluster cannot take Samba's databases")?;
+        }
+        this.conf = conf;
+        this.steps = this.steps_with_samba(samba, import);
+        this.steps.retain(|step| *step != Step::WriteSmbConf || this.edit.is_some());
         Ok(this)
     }
 
-    fn steps_with_samba(&self, conf: Option<&SambaConfig>) -> Vec<Step> {
+    /// Fails if this Samba could not serve its clients as a file server of the cluster.
+    fn require_suitable(&self, samba: &SambaConfig, conf: &SmbConf) -> anyhow::Result<()> {
+        let gets_clustered = samba.clusterd.is_some() && !self.ctdb_serves;
+        if let Some(why) = conf.why_unsuitable(&samba.smb_conf, gets_clustered) {
+            bail!(why);
+        }
+        ensure!(
+            !gets_clustered || !lacks_cluster_support(&samba.smbd),
+            "{} was built without cluster support: install a distribution's Samba, or use the topology separate",
+            samba.smbd.display()
+        );
+        if !self.ctdb_serves
+            && let Some(address) =
+                conf.excluded_addresses(&samba.testparm, &samba.smb_conf, &self.public).first()
+        {
+            bail!(
+                "Samba has \"bind interfaces only\", and the public address {address} is in no network of its \"interfaces\": add the address there with its prefix, or choose another"
+            );
+        }
+        Ok(())
+    }
+
+    fn plan_edit(&mut self, samba: &SambaConfig, conf: &SmbConf, site: &Site) -> anyhow::Result<()> {
+        let lines = smb_conf::missing(samba, conf, site, self.ctdb_serves);
+        let edit = (!lines.is_empty()).then(|| Edit::tried(samba, conf, lines)).transpose()?;
+        print(&text(&warnings(samba, edit.as_ref().map_or(conf, |edit| &edit.result)).0))?;
+        self.edit = edit.filter(|edit| !edit.lines.is_empty());
+        if let Some(edit) = &self.edit {
+            let file = samba.smb_conf.display();
+            print(&format!("\n{file} needs these lines in [global]:\n\n{}", with_costs(&edit.lines)))?;
+            self.may_write = self.may_write || confirms("Add them?")?;
+            if self.may_write {
+                edit.check_writable()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn steps_with_samba(&mut self, samba: &SambaConfig, import: Vec<PathBuf>) -> Vec<Step> {
         if self.ctdb_serves {
             // Start the unit without enabling it. Enabling it would also start `clusterd`, which stops CTDB.
             let start = Step::StartHoldfast("start holdfast");
@@ -183,14 +264,16 @@ impl<'a> Activation<'a> {
             };
         }
         let smbd = smbd_unit();
-        let has_clusterd = self.config.clusterd().is_ok();
+        let conf = self.conf.as_ref();
+        let has_clusterd = samba.clusterd.is_some();
         let nmbd = if smbd == "smbd" { "nmbd" } else { "nmb" };
         // Include units that are enabled but not running, because an earlier attempt may have stopped them.
         let is_used = |unit: &&str| has_clusterd && (is_active(unit) || is_enabled(unit));
         let mut units = Vec::from_iter(["winbind", nmbd].into_iter().filter(is_used));
         let pid = conf.and_then(|conf| running::pid_in(&conf.pid_directory));
         let smbd_runs = is_active(smbd) || pid.is_some_and(|pid| !matches!(RunningSmbd::of(pid), Ok(None)));
-        let runs = smbd_runs || units.iter().copied().any(is_active);
+        self.running_units = units.iter().copied().filter(|unit| is_active(unit)).collect();
+        self.running_units.extend(smbd_runs.then_some(smbd));
         // On a domain member, start winbindd even if its unit is neither active nor enabled. It may never
         // have run here, because it needs the domain's machine account, which this server is only now
         // receiving from the cluster.
@@ -200,21 +283,13 @@ impl<'a> Activation<'a> {
         units.push(smbd);
         let units = units.join(" ");
 
-        let mut steps = Vec::from_iter(runs.then(|| Step::ControlSamba(format!("stop {units}"))));
+        let mut steps =
+            Vec::from_iter((!self.running_units.is_empty()).then(|| Step::StopSamba(units.clone())));
         // Import the databases before changing `smb.conf`, so that Samba cannot start with empty databases if
-        // this command is interrupted.
-        if let Some(conf) = conf.filter(|conf| self.must_import(conf)) {
-            steps.push(Step::Import(["state directory", "private dir"].map(|option| conf.global(option))));
-        }
-        steps.extend([Step::WriteSmbConf, ENABLE, Step::ControlSamba(format!("start {units}"))]);
+        // this command is killed.
+        steps.extend((!import.is_empty()).then_some(Step::Import(import)));
+        steps.extend([Step::WriteSmbConf, ENABLE, Step::StartSamba(units)]);
         steps
-    }
-
-    fn must_import(&self, conf: &SambaConfig) -> bool {
-        let Ok((paths, _)) = self.config.clusterd() else { return false };
-        // Once Samba uses the cluster's databases, its local databases are outdated and must not be imported.
-        let has_changed = conf.clustering.is_some() && !matches!(clusterd::backup::current(&paths), Ok(None));
-        self.position == Position::First && !has_changed && conf.private_dir.join("secrets.tdb").exists()
     }
 
     fn is_allowed(&self, step: &Step) -> bool {
@@ -222,7 +297,7 @@ impl<'a> Activation<'a> {
             Step::WriteSmbConf => self.may_write,
             Step::Import(_) => self.may_start || self.may_write,
             Step::StartHoldfast(_) => self.may_start,
-            Step::ControlSamba(_) => self.may_start && self.may_restart,
+            Step::StopSamba(_) | Step::StartSamba(_) => self.may_start && self.may_restart,
         }
     }
 
@@ -240,31 +315,30 @@ impl<'a> Activation<'a> {
         Ok(())
     }
 
-    /// Runs the steps in order until one is not allowed or fails. Then prints the steps that remain.
-    pub(super) fn run(&self) -> anyhow::Result<()> {
-        let mut left = &self.steps[..];
-        let mut result = Ok(());
-        let mut undrain = None;
-        while let Some((step, later)) = left.split_first().filter(|(step, _)| self.is_allowed(step)) {
-            result = ask(self.perform(step));
-            if result.is_err() {
-                break;
+    /// Runs the steps in order until one is not allowed, and prints the steps that remain. After a failure or
+    /// a signal, takes the steps back.
+    pub(super) fn run(&self, config: &Config, on_failure: &OnFailure) -> anyhow::Result<()> {
+        let mut begun = 0;
+        let performed = ask(async {
+            // The handlers stay for the life of the process, so that no second signal ends the rollback.
+            let mut interrupt = signal(SignalKind::interrupt())?;
+            let mut terminate = signal(SignalKind::terminate())?;
+            let mut hang_up = signal(SignalKind::hangup())?;
+            tokio::select! {
+                performed = self.perform_all(config, &mut begun) => return performed,
+                _ = interrupt.recv() => {}
+                _ = terminate.recv() => {}
+                _ = hang_up.recv() => {}
             }
-            print(&format!("Done: {step}"))?;
-            left = later;
-            if *step == ENABLE && ask(self.needs_undrain()).unwrap_or(false) {
-                undrain = Some(format!("holdfast nodes undrain {}", self.config.node.id));
-                break;
-            }
-        }
-        if result.is_ok() && self.may_start {
-            result = ask(wait_for(async || self.votes().await));
-            if undrain.is_none() {
-                self.print_findings()?;
-            }
+            Err(anyhow!("the command was interrupted"))
+        });
+        let (begun, left) = self.steps.split_at(begun);
+        let undrain = performed.map_err(|error| self.roll_back(config, begun, on_failure, error))?;
+        if self.may_start && undrain.is_none() {
+            self.print_findings(config)?;
         }
         if !left.is_empty() {
-            let steps = undrain.into_iter().chain(left.iter().map(|step| self.by_hand(step)));
+            let steps = undrain.into_iter().chain(left.iter().map(|step| self.by_hand(config, step)));
             let steps = String::from_iter(steps.map(|step| format!("    {step}\n")));
             print(&format!("\nStill to do on this machine:\n\n{steps}"))?;
         }
@@ -277,93 +351,114 @@ impl<'a> Activation<'a> {
         if self.ctdb_serves {
             print(&format!("\nCTDB still serves. Go on with {}", from_ctdb::GUIDE))?;
         }
-        result
+        Ok(())
     }
 
-    fn by_hand(&self, step: &Step) -> String {
-        let file = self.config.path.display();
+    /// Counts the steps in `begun`. Returns the command that has to come before the remaining steps, if the
+    /// node turns out to be drained.
+    async fn perform_all(&self, config: &Config, begun: &mut usize) -> anyhow::Result<Option<String>> {
+        let mut original = None;
+        let mut undrain = None;
+        for step in self.steps.iter().take_while(|step| self.is_allowed(step)) {
+            *begun += 1;
+            if let Step::Import(_) = step {
+                original = self.original(config)?;
+            }
+            self.perform(config, step).await?;
+            if let (Step::StartSamba(_), Some(samba)) = (step, &config.samba) {
+                wait_for(SERVICE_TIMEOUT, async || require_service(config, samba, &self.public).await)
+                    .await?;
+                original.iter().try_for_each(|original| original.require_same(samba))?;
+            }
+            print(&format!("Done: {step}"))?;
+            if *step == ENABLE && needs_undrain(config).await.unwrap_or(false) {
+                undrain = Some(format!("holdfast nodes undrain {}", config.node.id));
+                break;
+            }
+        }
+        if self.may_start {
+            wait_for(STEP_TIMEOUT, async || votes(config).await).await?;
+        }
+        Ok(undrain)
+    }
+
+    /// What Samba must still have after its restart. `None` if this command does not restart it, or cannot
+    /// read its local databases.
+    fn original(&self, config: &Config) -> anyhow::Result<Option<Original<'_>>> {
+        let (Some(samba), Some(conf)) = (&config.samba, &self.conf) else { return Ok(None) };
+        if conf.clustering.is_some() || !self.may_start || !self.may_restart {
+            return Ok(None);
+        }
+        let edited = self.edit.iter().flat_map(|edit| &edit.lines).map(|line| &*line.option).collect();
+        let accounts = Accounts::read(samba, conf).context("cannot list Samba's users")?;
+        Ok(Some(Original { conf, edited, accounts }))
+    }
+
+    fn by_hand(&self, config: &Config, step: &Step) -> String {
+        let file = quoted(&config.path);
         match step {
             _ if self.has_units => step.to_string(),
-            Step::StartHoldfast(_) if self.config.clusterd().is_ok() && !self.ctdb_serves => {
+            Step::StartHoldfast(_) if config.clusterd().is_ok() && !self.ctdb_serves => {
                 format!("holdfast run --config {file} &\n    holdfast clusterd --config {file} &")
             }
             Step::StartHoldfast(_) => format!("holdfast run --config {file} &"),
-            Step::ControlSamba(action) => {
-                format!("{action} (/usr/lib/holdfast/smbd.conf has its environment)")
+            Step::StopSamba(units) => format!("stop {units}"),
+            Step::StartSamba(units) => {
+                format!("start {units} (/usr/lib/holdfast/smbd.conf has its environment)")
             }
             Step::Import(_) => format!("{step} --config {file}"),
             Step::WriteSmbConf => step.to_string(),
         }
     }
 
-    async fn perform(&self, step: &Step) -> anyhow::Result<()> {
+    async fn perform(&self, config: &Config, step: &Step) -> anyhow::Result<()> {
         match step {
-            Step::WriteSmbConf => self.config.samba.iter().try_for_each(|samba| {
-                let path = &samba.smb_conf;
-                self.write_smb_conf(path).with_context(|| format!("cannot change {}", path.display()))
-            }),
+            Step::WriteSmbConf => self.edit.iter().try_for_each(Edit::apply),
             Step::StartHoldfast(arguments) => {
                 systemctl(arguments).await?;
-                wait_for(async || self.has_caught_up().await).await
+                wait_for(STEP_TIMEOUT, async || self.has_caught_up(config).await).await
             }
-            Step::ControlSamba(arguments) => systemctl(arguments).await,
-            Step::Import(dirs) => {
-                let (paths, _) = self.config.clusterd()?;
-                clusterd::transfer::import(&paths, &dirs.each_ref().map(PathBuf::from), true).map(drop)
+            Step::StopSamba(units) => systemctl(&format!("stop {units}")).await,
+            Step::StartSamba(units) => systemctl(&format!("start {units}")).await,
+            Step::Import(files) => {
+                // Samba's tools create the databases that they miss, such as the one with the SID.
+                let now = self.conf.as_ref().map_or_else(|| files.clone(), SmbConf::local_databases);
+                clusterd::transfer::import(&config.clusterd()?.0, &now, true).map(drop)
             }
         }
     }
 
-    fn write_smb_conf(&self, path: &Path) -> io::Result<()> {
-        let copy = path.with_added_extension("before-holdfast");
-        if !copy.exists() {
-            fs::copy(path, copy)?;
-        }
-        support::files::rewrite(
-            path,
-            smb_conf::with_lines(&fs::read_to_string(path)?, &self.lines).as_bytes(),
-        )
-    }
-
-    async fn has_caught_up(&self) -> anyhow::Result<()> {
-        let node = connect_to_socket(&self.config.node.operator_socket).await?;
+    async fn has_caught_up(&self, config: &Config) -> anyhow::Result<()> {
+        let node = connect_to_socket(&config.node.operator_socket).await?;
         ensure!(
             node.status().await?.has_quorum,
             "it reaches no quorum; do all firewalls admit the nodes' port?"
         );
         node.answer(node.ops().settings(SettingsRequest {}).await)?;
-        if let Ok((paths, _)) = self.config.clusterd()
+        if let Some(samba) = &config.samba
+            && !self.public.is_empty()
+        {
+            // `smbd` reads this list only when it starts.
+            let listed = fs::read(samba.run_dir.join(shim_protocol::ADDRESSES_FILE)).unwrap_or_default();
+            ensure!(!listed.is_empty(), "it does not have the public addresses");
+        }
+        if let Ok((paths, _)) = config.clusterd()
             && !self.ctdb_serves
         {
             ensure!(
-                self.needs_undrain().await? || clusterd::transfer::has_joined(&paths),
+                needs_undrain(config).await? || clusterd::transfer::has_joined(&paths),
                 "its clusterd does not serve"
             );
         }
         Ok(())
     }
 
-    /// Whether this node must be undrained before `clusterd` can serve. A machine that replaces a drained
-    /// node inherits the drain along with the node's id.
-    async fn needs_undrain(&self) -> anyhow::Result<bool> {
-        let status = connect_to_socket(&self.config.node.operator_socket).await?.status().await?;
-        let own = status.nodes.iter().find(|node| node.node_id == status.node_id);
-        Ok(self.config.clusterd().is_ok() && own.is_some_and(|node| node.drain.is_some()))
-    }
-
-    async fn votes(&self) -> anyhow::Result<()> {
-        let status = connect_to_socket(&self.config.node.operator_socket).await?.status().await?;
-        let own = status.nodes.iter().find(|node| node.node_id == status.node_id);
-        ensure!(own.is_some_and(|node| !node.is_joining), "it does not vote");
-        Ok(())
-    }
-
     /// Runs the Samba checks and prints the problems that the administrator still has to fix, such as a wrong
     /// option in a share's section.
-    fn print_findings(&self) -> anyhow::Result<()> {
-        let Some(samba) = &self.config.samba else { return Ok(()) };
+    fn print_findings(&self, config: &Config) -> anyhow::Result<()> {
+        let Some(samba) = &config.samba else { return Ok(()) };
         let mut findings = Findings::default();
-        findings.samba(&super::addresses::with_saved_list(self.config), samba, Path::new(SHIM));
+        findings.samba(&super::addresses::with_saved_list(config), samba, Path::new(SHIM));
         // Omit two findings that the printed list of remaining steps already covers.
         let is_said =
             |what: &str| what == from_ctdb::STILL_SERVES || (what == RUNNING_SMBD && !self.may_restart);
@@ -377,6 +472,59 @@ impl<'a> Activation<'a> {
     }
 }
 
+/// The databases that the first file server gives to the cluster.
+fn databases_to_import(config: &Config, conf: &SmbConf, position: Position) -> Vec<PathBuf> {
+    let Ok((paths, _)) = config.clusterd() else { return Vec::new() };
+    // Once Samba uses the cluster's databases, its local databases are outdated and must not be imported.
+    let has_changed = conf.clustering.is_some() && !matches!(clusterd::backup::current(&paths), Ok(None));
+    if position == Position::First && !has_changed { conf.local_databases() } else { Vec::new() }
+}
+
+/// What the administrator's own lines in `conf` cost. The setup leaves those lines as they are.
+fn warnings(samba: &SambaConfig, conf: &SmbConf) -> Findings {
+    let mut findings = Findings::default();
+    for dropped in conf.dropped_modules() {
+        findings.warning("smb.conf", dropped, DroppedModules::ADVICE);
+    }
+    let unprotected = samba.unprotected();
+    let protected = conf.shares.iter().filter(|share| share.needs_protection(&unprotected));
+    for problem in protected.flat_map(|share| &share.problems) {
+        if let Problem::WrongOption { .. } = problem {
+            findings.warning(
+                "smb.conf",
+                problem,
+                "your setting stays, and the share's handles are not protected",
+            );
+        }
+    }
+    findings
+}
+
+/// Quotes a path for the shell, if it needs that.
+fn quoted(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    match text.chars().all(|character| character.is_alphanumeric() || "/._-".contains(character)) {
+        true => text.into_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}
+
+async fn own_status(config: &Config) -> anyhow::Result<NodeStatus> {
+    let status = connect_to_socket(&config.node.operator_socket).await?.status().await?;
+    status.nodes.into_iter().find(|node| node.node_id == status.node_id).context("it is not a member")
+}
+
+/// Whether this node must be undrained before `clusterd` can serve. A machine that replaces a drained node
+/// inherits the drain along with the node's id.
+async fn needs_undrain(config: &Config) -> anyhow::Result<bool> {
+    Ok(config.clusterd().is_ok() && own_status(config).await?.drain.is_some())
+}
+
+async fn votes(config: &Config) -> anyhow::Result<()> {
+    ensure!(!own_status(config).await?.is_joining, "it does not vote");
+    Ok(())
+}
+
 /// Formats the lines for `smb.conf`, with comments that explain their side effects.
 fn with_costs(lines: &[Line]) -> String {
     let mut text = String::new();
@@ -387,50 +535,22 @@ fn with_costs(lines: &[Line]) -> String {
     text
 }
 
-async fn wait_for(condition: impl AsyncFn() -> anyhow::Result<()>) -> anyhow::Result<()> {
+async fn wait_for(timeout: Duration, condition: impl AsyncFn() -> anyhow::Result<()>) -> anyhow::Result<()> {
     let began_at = Instant::now();
     let mut said = String::new();
     while let Err(error) = condition().await {
         let why = format!("{error:#}");
         if began_at.elapsed() >= SILENT_FOR && why != said {
-            print(&format!("Waiting for this node: {why}"))?;
+            // The terminal may be gone during a rollback.
+            _ = print(&format!("Waiting for this node: {why}"));
             said = why;
         }
-        if began_at.elapsed() >= STEP_TIMEOUT {
-            return Err(
-                error.context("this node is not ready; see `holdfast status` and `journalctl -u holdfast`")
-            );
+        if began_at.elapsed() >= timeout {
+            return Err(error.context("this node is not ready; see `journalctl -u holdfast` and Samba's log"));
         }
         sleep(POLL_INTERVAL).await;
     }
     Ok(())
-}
-
-async fn systemctl(arguments: &str) -> anyhow::Result<()> {
-    let words = Vec::from_iter(["systemctl"].into_iter().chain(arguments.split(' ')));
-    program::stdout_of(&words, "", STEP_TIMEOUT).await.map(drop)
-}
-
-fn systemctl_succeeds(arguments: &[&str]) -> bool {
-    Command::new("systemctl").args(arguments).output().is_ok_and(|ended| ended.status.success())
-}
-
-fn is_active(unit: &str) -> bool {
-    // Check the output, not the exit code: in a chroot, `systemctl` ignores the command and succeeds.
-    Command::new("systemctl")
-        .args(["is-active", unit])
-        .output()
-        .is_ok_and(|ended| ended.stdout.starts_with(b"activ"))
-}
-
-/// The name of the unit of `smbd`. On Debian, `smb` is only an alias, which never counts as enabled.
-fn smbd_unit() -> &'static str {
-    if systemctl_succeeds(&["cat", "smbd.service"]) { "smbd" } else { "smb" }
-}
-
-fn is_enabled(unit: &str) -> bool {
-    let ended = Command::new("systemctl").args(["is-enabled", unit]).output();
-    ended.is_ok_and(|ended| ended.stdout.starts_with(b"enabled"))
 }
 
 /// Whether the command runs in a terminal, where the user can answer prompts.

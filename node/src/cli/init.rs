@@ -1,6 +1,7 @@
 //! `holdfast init`: makes this file server the first node of a new cluster.
 
 use std::io;
+use std::net::IpAddr;
 
 use anyhow::{Context, bail, ensure};
 use clap::{Args, ValueEnum};
@@ -9,6 +10,7 @@ use daemon::config::Config;
 use daemon::node_file::{Initial, NodeFile, Role};
 use daemon::setup::founding::{self, Founding, SAMPLE, Template, Topology};
 use daemon::setup::joining;
+use daemon::setup::snapshot::Snapshot;
 use daemon::setup::tokens::{self, Terms, Tokens};
 use proto::pb::join::v1::Site;
 use steering::public_addresses::interface::Interface;
@@ -16,13 +18,14 @@ use steering::public_addresses::{PublicAddressConfig, check_is_unused};
 use storage::config::{StorageKind, decisive, recognise, section};
 use support::mounts::Mounts;
 
-use super::activation::{Activation, Consent, Position, is_interactive};
+use super::activation::{Activation, Consent, OnFailure, Position, is_interactive};
 use super::connect::ask;
+use super::from_ctdb;
 use super::local_shares::LocalShares;
 use super::machine::{self, Machine};
 use super::output::print;
 use super::preflight::Preflight;
-use super::{from_ctdb, token};
+use super::token::instruction;
 
 /// Printed after the help of this command.
 pub(super) const EXAMPLE: &str = "\
@@ -100,26 +103,29 @@ pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
         check_public_addresses(config)?;
     }
     let site = Site {
-        has_public_addresses: !config.cluster.public_addresses.is_empty(),
         shares_opens: init.topology != Some(Topology::ActivePassive),
         ctdb_serves: init.from_ctdb,
         ..Site::default()
     };
-    let activation = Activation::plan(config, &site, Position::First, &init.consent)?;
+    let activation =
+        Activation::plan(config, &site, &public_addresses(config), Position::First, &init.consent)
+            .context("nothing was written")?;
     ensure!(
         init.from_ctdb || !activation.ctdb_serves,
         "this Samba uses CTDB, so nothing was written: give --from-ctdb, or --topology beside-ctdb. If CTDB is gone, remove `clustering` from smb.conf"
     );
     activation.require_consent().context("nothing was written")?;
 
-    founding::begin(&config.path, &site)?;
-    founding.write()?;
+    let snapshot = Snapshot::take(config).context("nothing was written")?;
+    if let Err(error) = founding::begin(&config.path, &site).and_then(|()| founding.write()) {
+        return Err(activation.abandon(config, snapshot, error));
+    }
     if is_correction {
         correct_storage(&init)?;
     }
     let Peer { id, name, address } = own;
     print(&format!("{name} ({address}) is node {id} of the new cluster {:?}.", config.cluster.name))?;
-    activate(config, &site, &activation)
+    activate(config, &site, &activation, &OnFailure::Forget(snapshot))
 }
 
 /// What `init` can still do once the cluster has been formed.
@@ -151,18 +157,21 @@ fn resume(init: &Init, site: &Site) -> anyhow::Result<()> {
     let config = Config::load(&init.machine.config)?;
     init.require_to_fit(&config, init.storage)?;
     print("An earlier `holdfast init` has not finished. This one goes on with the settings of that one.")?;
-    let activation = Activation::plan(&config, site, Position::First, &init.consent)?;
+    let activation =
+        Activation::plan(&config, site, &public_addresses(&config), Position::First, &init.consent)?;
     activation.require_consent()?;
-    activate(&config, site, &activation)
+    activate(&config, site, &activation, &OnFailure::Stay)
 }
 
-fn activate(config: &Config, site: &Site, activation: &Activation<'_>) -> anyhow::Result<()> {
+fn activate(
+    config: &Config,
+    site: &Site,
+    activation: &Activation,
+    on_failure: &OnFailure,
+) -> anyhow::Result<()> {
     let expected = if site.ctdb_serves { from_ctdb::nodes()?.len().saturating_sub(1) } else { 0 };
-    let invitation = invitation(config, u32::try_from(expected)?.max(1))?;
-    let activated = activation.run();
-    // Print the join tokens even if the activation failed, because the cluster exists by now.
-    print(&invitation)?;
-    activated.context("the setup is incomplete: remove the cause, and repeat the command")?;
+    activation.run(config, on_failure)?;
+    print(&invitation(config, u32::try_from(expected)?.max(1))?)?;
     founding::finish(&config.path)
 }
 
@@ -270,6 +279,10 @@ impl Init {
     }
 }
 
+fn public_addresses(config: &Config) -> Vec<IpAddr> {
+    super::addresses::with_saved_list(config).public_addresses.iter().map(|entry| entry.address).collect()
+}
+
 /// Checks that each initial public address has an interface and is unused, as `holdfast addresses add` does.
 fn check_public_addresses(config: &Config) -> anyhow::Result<()> {
     let entries = &config.cluster.public_addresses;
@@ -285,15 +298,15 @@ fn check_public_addresses(config: &Config) -> anyhow::Result<()> {
 /// Creates the first join tokens, and returns instructions for using them.
 fn invitation(config: &Config, file_servers: u32) -> anyhow::Result<String> {
     let tokens = Tokens::of(config)?;
-    let command = |role, uses| {
+    let join = |role, uses| {
         let (token, _) = tokens.create(Terms { role, uses, replaces: None }, tokens::VALID_FOR)?;
-        anyhow::Ok(token::command(&token))
+        anyhow::Ok(instruction(&token))
     };
     Ok(format!(
-        "\nA failover needs three nodes. On {} file server, run:\n\n    {}\n\nOn a machine that only votes, run:\n\n    {}\n\nKeep the tokens secret. They expire in a day. `holdfast token create` makes one for another machine.\nAfter the last one has joined, run `holdfast backup` on a file server.\n",
+        "\nA failover needs three nodes. On {} file server, {}\n\nOn a machine that only votes, {}\n\nKeep the tokens secret. They expire in a day. `holdfast token create` makes one for another machine.\nAfter the last one has joined, run `holdfast backup` on a file server.\n",
         if file_servers == 1 { "the second" } else { "each other" },
-        command(Role::FileServer, file_servers)?,
-        command(Role::Voter, 1)?,
+        join(Role::FileServer, file_servers)?,
+        join(Role::Voter, 1)?,
     ))
 }
 

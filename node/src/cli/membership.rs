@@ -43,7 +43,7 @@ pub(super) fn remove(query: &Query, wanted: &str) -> anyhow::Result<()> {
 
 /// Asks the cluster to remove the node `id`, and repeats the request until the removal has begun or is
 /// refused.
-async fn begin_removal(node: &Connection, id: u64) -> anyhow::Result<()> {
+pub(super) async fn begin_removal(node: &Connection, id: u64) -> anyhow::Result<()> {
     let began_at = Instant::now();
     loop {
         let failure =

@@ -164,11 +164,10 @@ smbd.display(), functions.join(", ")
     fn smb_conf(&mut self, cluster: &ClusterConfig, samba: &SambaConfig) {
         let Some(conf) = self.read_smb_conf(samba) else { return };
         self.protected_shares(samba, &conf);
-        if let Some(problem) = &conf.address_problem
-            && !cluster.public_addresses.is_empty()
-        {
-            let advice = "change it: smbd has to listen on public addresses that are added after its start";
-            self.problem("smb.conf", problem, advice);
+        let public = Vec::from_iter(cluster.public_addresses.iter().map(|entry| entry.address));
+        for address in conf.excluded_addresses(&samba.testparm, &samba.smb_conf, &public) {
+            let found = format!("the public address {address} is in no network of \"interfaces\"");
+            self.problem("smb.conf", found, "add the address there with its prefix, and restart smbd");
         }
         if let Some(dfs) = &samba.dfs {
             match dfs::root(dfs, &conf) {

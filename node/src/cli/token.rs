@@ -17,7 +17,7 @@ use super::output::{Output, Rows, json_lines, local_time, print, rfc3339};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Token {
-    /// Creates a join token, and prints the command to run on the new machine.
+    /// Creates a join token, and prints it.
     Create(Create),
     /// Lists the tokens, without their secrets.
     List(Common),
@@ -67,11 +67,10 @@ fn duration(text: &str) -> anyhow::Result<Duration> {
     Ok(Duration::from_secs(seconds.into()))
 }
 
-/// Returns the `holdfast join` command line that a new machine runs to join with `token`.
-pub(super) fn command(token: &join::Token) -> String {
-    // Quote an IPv6 address, because a shell would treat its brackets as a glob pattern.
-    let quote = if token.address.contains('[') { "'" } else { "" };
-    format!("holdfast join {quote}{token}{quote}")
+/// The end of a sentence that says how a machine joins with `token`. The token is no argument, because all
+/// users of a machine can read the arguments of its processes.
+pub(super) fn instruction(token: &join::Token) -> String {
+    format!("run `holdfast join`, and enter this token:\n\n    {token}")
 }
 
 pub(super) fn run(verb: &Token) -> anyhow::Result<()> {
@@ -108,12 +107,12 @@ fn create(config: &Config, tokens: &Tokens<'_>, wanted: &Create) -> anyhow::Resu
         );
     }
     let text = format!(
-        "The token {} is valid until {}. Keep it secret. On the {}{}, run:\n\n    {}",
+        "The token {} is valid until {}. Keep it secret. On the {}{}, {}",
         record.id(),
         local_time(record.expires_at_ms),
         terms.role,
         replaces.map(|id| format!(" that replaces node {id}")).unwrap_or_default(),
-        command(&token)
+        instruction(&token)
     );
     let expires_at = rfc3339(record.expires_at_ms);
     Ok((vec![json!({ "id": record.id(), "token": token.to_string(), "expires_at": expires_at })], text))

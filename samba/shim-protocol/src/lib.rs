@@ -82,6 +82,9 @@ pub const SOCKET_FILE: &str = "private/shim.sock";
 /// The shared page in the run directory.
 pub const PAGE_FILE: &str = "private/page";
 
+/// The file in the run directory in which the sidecar lists the public addresses, one on each line.
+pub const ADDRESSES_FILE: &str = "public-addresses";
+
 /// A placeholder for a file's mode (`st_ex_mode`). The sidecar uses it when it writes the record of an
 /// orphaned open (one that no longer belongs to any SMB server) into Samba's databases. No real file has this
 /// mode, so Samba would refuse to give the open back to its client. The reclaim can therefore succeed only

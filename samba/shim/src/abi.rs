@@ -5,6 +5,7 @@
 pub(crate) mod bindings;
 pub(crate) mod cookie;
 pub(crate) mod databases;
+pub(crate) mod interfaces;
 mod layout;
 pub(crate) mod libtdb;
 pub(crate) mod release;

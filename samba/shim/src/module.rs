@@ -38,6 +38,7 @@
 //! | `storage_session` | the CephFS sessions that the storage fence has to evict |
 //! | `dead_mount` | errors that wait for a failover |
 //! | `demand` | reports of whether a fault hurts clients |
+//! | `public_addresses` | the sockets at the public addresses, with `bind interfaces only` |
 //! | `other_mounts` | file ids that do not wait for the mounts of other shares |
 //!
 //! Samba handles all requests of a process in one thread, so the state here is local to that thread.
@@ -69,6 +70,7 @@ mod own_opens;
 mod pending;
 mod persistent_locks;
 pub(crate) mod previous_session;
+mod public_addresses;
 mod reclaim;
 mod rehearsal;
 mod replay;

@@ -25,7 +25,7 @@ impl ClusterOptions {
 impl Cluster {
     /// Forms a cluster of the first `nodes` nodes. Returns when all their sidecars run and vote.
     pub(super) async fn form(&mut self, nodes: usize, topology: &str) -> Result<()> {
-        self.set_up(0, &["init", "--topology", topology]).await?;
+        self.set_up(0, &["init", "--topology", topology], "").await?;
         self.start_sidecar(0)?;
         self.start_clusterd(0)?;
         self.wait_until("the first node", 0, |status| status.has_quorum).await?;
@@ -54,20 +54,21 @@ impl Cluster {
         let role = if self.file_servers().contains(&node) { "file-server" } else { "voter" };
         let created = self.run(through, &["token", "create", role, "--output", "json"]).await?;
         let created: serde_json::Value = serde_json::from_str(&created)?;
-        let mut join = vec!["join", created["token"].as_str().context("no token was printed")?];
+        let mut join = vec!["join"];
         join.extend((self.remote == Some(node)).then_some("--remote"));
-        self.set_up(node, &join).await?;
+        self.set_up(node, &join, created["token"].as_str().context("no token was printed")?).await?;
         let id = node::config::Config::load(self.config_file(node))?.node.id;
         ensure!(id == node_id(node), "{} has joined with the id {id}", node_name(node));
         Ok(())
     }
 
     /// Runs `init` or `join` on a node's machine. The node is named after its role and id, as in `files2`.
-    async fn set_up(&mut self, index: usize, verb: &[&str]) -> Result<()> {
+    async fn set_up(&mut self, index: usize, verb: &[&str], token: &str) -> Result<()> {
         let kind = if self.file_servers().contains(&index) { "files" } else { "voter" };
         let node = &mut self.nodes[index];
         let (program, run_as) = node.release.program(&self.program);
         let mut command = tokio::process::Command::from(Machine::command(node.machine.as_ref(), program));
+        command.env("HOLDFAST_TOKEN", token);
         command.env(RUN_AS, run_as).args(verb).arg("--config").arg(&node.config);
         command.args(["--name", &format!("{kind}{}", node_id(index))]);
         command.args(["--address", &node.seen_at.to_string(), "--write-smb-conf", "--no-start"]);

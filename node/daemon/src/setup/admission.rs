@@ -18,9 +18,12 @@ use cluster::net::pki::{Authority, Holder, node_certificate};
 use cluster::net::tls::{CA_FILE, REVOKED_FILE};
 use cluster::raft::RaftNode;
 use proto::join::{Applicant, Refusal, Request, Response};
-use proto::pb::join::v1::{Expired, Grant, Node, Preview, Site, Welcome};
+use proto::pb::join::v1::{Expired, Grant, Node, Preview, Site, Users, Welcome};
 use proto::pb::ops::v1::change_nodes_request::Change;
 use proto::pb::ops::v1::{ChangeNodesRequest, NewNode};
+use samba::config::SambaConfig as SmbConf;
+use samba::identity::Tools;
+use smb_service::config::SambaConfig;
 use statedb::State;
 use steering::public_addresses::ClusterAddresses;
 use support::config::Problems;
@@ -34,6 +37,7 @@ use tracing::warn;
 
 use super::founding::reservation;
 use super::inspection::Inspection;
+use super::joining::key_hash;
 use super::tokens::{ADVICE, Tokens};
 use crate::api::parts::Parts;
 use crate::config::Config;
@@ -152,8 +156,14 @@ impl Admission {
         let who = format!("token {}", token.id());
         let is_file_server = request.is_file_server;
         if request.is_preview {
-            let mut preview =
-                Box::new(if is_file_server { self.blocking(preview).await? } else { Preview::default() });
+            let presented = request.clone();
+            self.blocking(move |config| Tokens::of(config)?.reserve(&presented)).await?;
+            let mut preview = Box::new(self.blocking(move |config| preview(config, is_file_server)).await?);
+            preview.replaces = token.terms.replaces.is_some();
+            if is_file_server {
+                preview.public_addresses =
+                    self.addresses.get().iter().map(|entry| entry.address.to_string()).collect();
+            }
             if let Some(Applicant { address, .. }) = &request.applicant {
                 preview.unreachable = match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
                     Ok(connected) => connected.err().map(|error| error.to_string()),
@@ -178,8 +188,7 @@ impl Admission {
         }
         // Read all files before changing the membership, so that a read error does not leave a new member
         // behind.
-        let site = Site { has_public_addresses: !self.addresses.get().is_empty(), ..Site::default() };
-        let common = self.blocking(move |config| common_welcome(config, site, is_file_server)).await?;
+        let common = self.blocking(move |config| common_welcome(config, is_file_server)).await?;
         let node_id = match (earlier_id, token.terms.replaces) {
             (Some(id), _) => self.repeat(id, &applicant).await?,
             (None, Some(id)) => self.replace(id, &applicant).await?,
@@ -320,27 +329,58 @@ fn grant_with_key(config: &Config) -> anyhow::Result<Grant> {
     Ok(Grant { key: fs::read(path)?, ..Grant::default() })
 }
 
-fn preview(config: &Config) -> anyhow::Result<Preview> {
+fn preview(config: &Config, is_file_server: bool) -> anyhow::Result<Preview> {
     let configuration = for_all_nodes(read(&config.path)?)
         .with_context(|| format!("its {} cannot be parsed", config.path.display()))?;
+    let site = site(config, is_file_server).ok();
+    if !is_file_server {
+        return Ok(Preview { configuration, site, ..Preview::default() });
+    }
     // Go by the file, as the joining machine does. It may have been edited since this sidecar started.
     let samba = toml::from_str::<Config>(&configuration)?.samba;
     let Inspection { facts, unchecked, .. } = samba.as_ref().map(Inspection::of).unwrap_or_default();
-    let conf = samba.and_then(|it| samba::config::SambaConfig::read_quickly(&it.testparm, &it.smb_conf).ok());
-    let is_all_active = conf.is_some_and(|conf| conf.shares_opens());
-    Ok(Preview { node_id: config.node.id, configuration, facts, unchecked, is_all_active, unreachable: None })
+    let conf = samba.as_ref().and_then(|it| SmbConf::read_quickly(&it.testparm, &it.smb_conf).ok());
+    let users = samba.zip(conf.as_ref()).and_then(|(samba, conf)| shared_users(&samba, conf));
+    Ok(Preview {
+        node_id: config.node.id,
+        configuration,
+        facts,
+        unchecked,
+        is_all_active: conf.is_some_and(|conf| conf.shares_opens()),
+        site,
+        users,
+        key_hash: key_hash(&grant_with_key(config)?.key),
+        ..Preview::default()
+    })
+}
+
+/// The users in the cluster's database.
+fn shared_users(samba: &SambaConfig, conf: &SmbConf) -> Option<Users> {
+    // `pdbedit` would wait for a `clusterd` that is starting.
+    if conf.passdb.file().is_none() || !clusterd::transfer::has_joined(&samba.clusterd_paths()?) {
+        return None;
+    }
+    let users = Tools::beside(&samba.testparm, &samba.smb_conf).users().ok()?;
+    Some(Users { names: users.into_keys().collect() })
+}
+
+/// What the `smb.conf` of a joining machine has to match.
+fn site(config: &Config, is_file_server: bool) -> anyhow::Result<Site> {
+    let Some(samba) = config.samba.as_ref().filter(|samba| is_file_server && samba.clusterd.is_some()) else {
+        return Ok(Site::default());
+    };
+    let conf = SmbConf::read_quickly(&samba.testparm, &samba.smb_conf)?.with_defaults_of(&samba.smbd)?;
+    ensure!(conf.clustering.is_some(), "its smb.conf lacks the lines that `holdfast init` has shown");
+    Ok(Site {
+        netbios_name: conf.global("netbios name"),
+        shares_opens: conf.shares_opens(),
+        ctdb_serves: samba.clustering_problem(&conf).is_some(),
+    })
 }
 
 /// Builds the part of the `Welcome` message that depends only on the role of the joining machine.
-fn common_welcome(config: &Config, mut site: Site, is_file_server: bool) -> anyhow::Result<Welcome> {
-    if let Some(samba) = config.samba.as_ref().filter(|samba| is_file_server && samba.clusterd.is_some()) {
-        let conf = samba::config::SambaConfig::read_quickly(&samba.testparm, &samba.smb_conf)?
-            .with_defaults_of(&samba.smbd)?;
-        ensure!(conf.clustering.is_some(), "its smb.conf lacks the lines that `holdfast init` has shown");
-        site.netbios_name = conf.global("netbios name");
-        site.shares_opens = conf.shares_opens();
-        site.ctdb_serves = samba.clustering_problem(&conf).is_some();
-    }
+fn common_welcome(config: &Config, is_file_server: bool) -> anyhow::Result<Welcome> {
+    let site = site(config, is_file_server)?;
     let authority = Authority::beside(&config.node.tls);
     Ok(Welcome {
         configuration: for_all_nodes(read(&config.path)?)

@@ -140,18 +140,7 @@ impl Founding {
             return Ok(Self { config, text, node_file, leftovers: Vec::new(), has_keys: true });
         }
         let authority = Authority::beside(&config.node.tls);
-        ensure!(
-            !has_run(&config),
-            "{} has the data of a cluster, so nothing was written. If that cluster is gone, empty the directory",
-            config.node.data_dir.display()
-        );
-        if let Ok((paths, _)) = config.clusterd() {
-            ensure!(
-                clusterd::backup::current(&paths)?.is_none(),
-                "{} has the databases of a cluster, so nothing was written. If that cluster is gone, move the directory away",
-                paths.data_dir.display()
-            );
-        }
+        require_no_data(&config)?;
         let mut leftovers = vec![config.node.tls.clone(), authority.dir().to_owned(), config.key_file()];
         leftovers.retain(|file| file.exists());
         if let Some(file) = leftovers.first()
@@ -221,6 +210,28 @@ fn has_run(config: &Config) -> bool {
     config.node.data_dir.join("members").exists()
 }
 
+/// Checks that a machine which is no node has no data of an earlier cluster.
+///
+/// # Errors
+///
+/// Fails if the directory of the sidecar or of `clusterd` has been used.
+pub fn require_no_data(config: &Config) -> anyhow::Result<()> {
+    config.check_data_formats()?;
+    ensure!(
+        !has_run(config) && !config.node.data_dir.join("log").exists(),
+        "{} has the data of a cluster, so nothing was written. If this machine is no node of it any more, empty the directory",
+        config.node.data_dir.display()
+    );
+    if let Ok((paths, _)) = config.clusterd() {
+        ensure!(
+            clusterd::backup::current(&paths)?.is_none(),
+            "{} has the databases of a cluster, so nothing was written. If this machine is no node of it any more, move the directory away",
+            paths.data_dir.display()
+        );
+    }
+    Ok(())
+}
+
 /// Gives the configuration at `path` the kind of storage in `section`, whose lines include the header. Other
 /// settings are kept.
 ///
@@ -285,7 +296,7 @@ pub fn finish(path: &Path) -> anyhow::Result<()> {
     fs::remove_file(&note).with_context(|| format!("cannot remove {}", note.display()))
 }
 
-fn note(path: &Path) -> PathBuf {
+pub(super) fn note(path: &Path) -> PathBuf {
     path.with_file_name("init.unfinished")
 }
 

@@ -18,13 +18,21 @@ use smb_service::checks::probes;
 use smb_service::checks::rehearsal::ROOT;
 use smb_service::config::SambaConfig;
 use storage::config::{Recognised, RootsInUse, recognise};
-use support::health_warning::Kind;
+use support::health_warning::{Kind, Topic};
 use support::mounts::Mounts;
 
 const ID_SOURCE: Kind = Kind {
     what: "the source of the file ids of share",
     advice: "give it the same \"vfs objects\" on all file servers",
     ..ROOT
+};
+
+const PASSDB: Kind = Kind {
+    topic: Topic::Identity,
+    what: "the user database",
+    advice: "give all file servers the same \"passdb backend\"",
+    is_of_shares: false,
+    is_complete: false,
 };
 
 /// The storage may hang. This is half of the time for which a joining machine waits for a response.
@@ -79,6 +87,7 @@ impl Inspection {
         let on_storage = recognise(&shares, &RootsInUse::new(), &mounts);
         let problems = shares.into_iter().flat_map(|share| share.problems);
         let has_clusterd = samba.clusterd.is_some();
+        facts.extend(has_clusterd.then(|| PASSDB.facts([("in smb.conf", conf.passdb.name_in_cluster())])));
         Ok(Self {
             facts,
             unchecked,

@@ -16,9 +16,10 @@ use cluster::net::pki;
 use cluster::net::tls::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, REVOKED_FILE, Tls};
 use proto::join::{Applicant, Refusal, Request, Secret, Token};
 use proto::pb::join::v1::{Grant, Node, Preview, Site};
-use smb_service::config::SambaConfig;
 use tokio::time::sleep;
 
+use super::founding;
+use super::tokens::ANONYMOUS;
 use crate::config::Config;
 use crate::files::{Readers, read, read_if_there, write};
 use crate::node_file::{NodeFile, Role};
@@ -73,6 +74,15 @@ fn pending_key(path: &Path) -> PathBuf {
     path.with_file_name("join.key")
 }
 
+/// The key for which a token is [reserved](reserve). It becomes the pending key when the join begins.
+fn reserved_key(path: &Path) -> PathBuf {
+    path.with_file_name("reserved.key")
+}
+
+fn attempt(private_key: &str) -> Secret<32> {
+    Secret(sha256(private_key.as_bytes()))
+}
+
 /// Returns the local IP address from which this machine would reach the cluster that issued the token. No
 /// packet is sent.
 ///
@@ -92,34 +102,77 @@ pub fn own_address(token: &Token) -> anyhow::Result<IpAddr> {
     resolved.find_map(source).with_context(|| format!("this machine has no route to {server}"))
 }
 
-/// Asks the cluster what a new file server has to match. Also returns the `[samba]` section that this machine
-/// would have after a join. The cluster tries to connect to `address`, if that is given. Nothing is changed,
-/// and the token stays usable.
+/// Makes the token useless on other machines, as far as it admits only one. This machine can still join with
+/// it, at any later attempt.
 ///
 /// # Errors
 ///
-/// Fails if the server does not match the token or refuses it, or if the configuration cannot be parsed.
-pub async fn preview(
-    path: &Path,
-    token: &Token,
-    address: Option<&str>,
-) -> anyhow::Result<(Preview, Option<SambaConfig>)> {
+/// Fails if the server does not match the token or refuses it.
+pub async fn reserve(path: &Path, token: &Token) -> anyhow::Result<()> {
+    if !is_unfinished(path) && !reserved_key(path).exists() {
+        write(&reserved_key(path), pki::new_private_key()?, Readers::Owner)?;
+    }
+    preview(path, token, None).await.map(drop)
+}
+
+/// Asks the cluster what a new node has to match. The cluster tries to connect to `address`, if that is
+/// given. Nothing is changed, and the token stays usable.
+///
+/// # Errors
+///
+/// Fails if the server does not match the token or refuses it.
+pub async fn preview(path: &Path, token: &Token, address: Option<&str>) -> anyhow::Result<Preview> {
     let applicant =
         |address: &str| Applicant { name: "preview".into(), address: address.into(), public_key: [0; 65] };
+    let key = read_if_there(&if is_unfinished(path) { pending_key(path) } else { reserved_key(path) })?;
     let request = Request {
         secret: token.secret,
         is_file_server: token.is_file_server,
-        attempt: Secret([0; 32]),
+        attempt: key.as_deref().map_or(ANONYMOUS, attempt),
         applicant: address.map(applicant),
         is_preview: true,
     };
-    let preview = *send(token, &request).await?.preview.context("the response has no preview")?;
+    Ok(*send(token, &request).await?.preview.context("the response has no preview")?)
+}
+
+/// Returns the configuration that this machine would have after a join, except for its node's id and peers.
+///
+/// # Errors
+///
+/// Fails if a configuration cannot be parsed, or if this machine has files with which the node would not
+/// work.
+pub fn future_config(path: &Path, token: &Token, preview: &Preview) -> anyhow::Result<Config> {
+    let offered = if preview.configuration.is_empty() { founding::SAMPLE } else { &preview.configuration };
+    let mut config = Config::without_node(path, read_if_there(path)?.as_deref().unwrap_or(offered))?;
     if !token.is_file_server {
-        return Ok((preview, None));
+        config.samba = None;
     }
-    let text = read_if_there(path)?.unwrap_or_else(|| preview.configuration.clone());
-    let config: Config = toml::from_str(&text).context("the configuration cannot be parsed")?;
-    Ok((preview, config.samba))
+    if !is_member(path)? {
+        founding::require_no_data(&config)?;
+    }
+    if !preview.configuration.is_empty() {
+        require_name(&config, &preview.configuration)?;
+    }
+    if let Ok(key) = fs::read(config.key_file()) {
+        ensure!(
+            token.is_file_server && (preview.key_hash.is_empty() || key_hash(&key) == preview.key_hash),
+            "{} is not for this node of this cluster: move it away, and repeat the command",
+            config.key_file().display()
+        );
+    }
+    Ok(config)
+}
+
+/// Identifies a key file by its first version, to which later versions are appended.
+pub(super) fn key_hash(key: &[u8]) -> Vec<u8> {
+    sha256(&key[..key.len().min(clusterd::Key::LEN)]).to_vec()
+}
+
+/// Checks that `config` names the same cluster as the configuration that the cluster has `offered`.
+fn require_name(config: &Config, offered: &str) -> anyhow::Result<()> {
+    let name = toml::from_str::<Config>(offered)?.cluster.name;
+    ensure!(config.cluster.name == name, "set [cluster] name = {name:?} in {}", config.path.display());
+    Ok(())
 }
 
 /// Joins the cluster with this name and address (`host:port`), and writes all of the node's files. A
@@ -140,6 +193,9 @@ pub async fn join(
     if is_member(path)? {
         ensure!(is_unfinished(path), "this machine is a node already");
         require_own_cluster(&Config::load(path)?, token)?;
+    } else if !is_unfinished(path) && reserved_key(path).exists() {
+        fs::rename(reserved_key(path), pending_key(path))
+            .with_context(|| format!("cannot create {}", pending_key(path).display()))?;
     } else if !is_unfinished(path) {
         write(&pending_key(path), pki::new_private_key()?, Readers::Owner)?;
     }
@@ -165,8 +221,7 @@ pub async fn join(
     }
     let text = read(path)?;
     let config = Config::parse(path, &text, Some(node_file.clone()))?;
-    let cluster = toml::from_str::<Config>(&welcome.configuration)?.cluster.name;
-    ensure!(config.cluster.name == cluster, "set [cluster] name = {cluster:?} in {}", path.display());
+    require_name(&config, &welcome.configuration)?;
 
     if token.is_file_server {
         store_key(&config, &grant)?;
@@ -215,7 +270,7 @@ async fn ask(token: &Token, private_key: &str, applicant: Option<Applicant>) -> 
     let request = Request {
         secret: token.secret,
         is_file_server: token.is_file_server,
-        attempt: Secret(sha256(private_key.as_bytes())),
+        attempt: attempt(private_key),
         applicant,
         is_preview: false,
     };

@@ -4,7 +4,7 @@
 //! hash of each token's secret is stored. A token is revoked by creating a separate file. The sidecar
 //! rewrites the token's own file to record each use, and could otherwise overwrite the revocation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -31,6 +31,9 @@ pub const DIR: &str = "tokens";
 
 /// The length of a token's id, which is a prefix of the hash of its secret.
 const ID_LEN: usize = 12;
+
+/// The `attempt` of a request for a preview that reserves nothing.
+pub(super) const ANONYMOUS: Secret<32> = Secret([0; 32]);
 
 pub(super) const ADVICE: &str = "make a new one with `holdfast token create`";
 
@@ -60,6 +63,9 @@ pub struct Record {
     pub expires_at_ms: u64,
     /// The requests that were granted with this token, keyed by their hash.
     granted: BTreeMap<String, Granted>,
+    /// The machines that have reserved a use and not made it yet, by the hash of their `attempt`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    reserved: BTreeSet<String>,
     /// What the token allows.
     pub terms: Terms,
     #[serde(skip)]
@@ -167,6 +173,7 @@ impl<'a> Tokens<'a> {
             secret_hash: hash(&token.secret.0),
             expires_at_ms: unix_ms().saturating_add(valid_for.as_millis().try_into()?),
             granted: BTreeMap::new(),
+            reserved: BTreeSet::new(),
             terms,
             is_revoked: false,
         };
@@ -220,11 +227,17 @@ impl<'a> Tokens<'a> {
         let record = self.load(&secret_hash[..ID_LEN])?.filter(|record| record.secret_hash == secret_hash);
         let record = record.with_context(|| format!("the cluster does not know this token: {ADVICE}"))?;
         let id = record.id();
+        let is_repeated = record.granted.contains_key(&hash_of_request(request));
+        let is_free = record.reserved.contains(&hash(&request.attempt.0))
+            || record.used() + record.reserved.len() < record.terms.uses as usize;
         match record.state() {
             TokenState::Revoked => bail!("the token {id} was revoked: {ADVICE}"),
             TokenState::Expired => bail!("the token {id} has expired: {ADVICE}"),
-            TokenState::Used if !record.granted.contains_key(&hash_of_request(request)) => {
+            TokenState::Used if !is_repeated => {
                 bail!("the token {id} was used already: {ADVICE}")
+            }
+            TokenState::Valid if !is_repeated && !is_free => {
+                bail!("the token {id} is reserved for the machine that had it on a command line: {ADVICE}")
             }
             TokenState::Used | TokenState::Valid => {}
         }
@@ -234,10 +247,21 @@ impl<'a> Tokens<'a> {
         Ok(record)
     }
 
+    /// Verifies a request for a preview. If it names its machine, keeps one use of the token for that
+    /// machine. Calls must not run concurrently.
+    pub(super) fn reserve(&self, request: &Request) -> anyhow::Result<()> {
+        let mut record = self.verify(request)?;
+        if request.attempt != ANONYMOUS && record.reserved.insert(hash(&request.attempt.0)) {
+            self.save(&record)?;
+        }
+        Ok(())
+    }
+
     /// Verifies a request, and records it as one use of its token. A repeated request is counted only once.
     /// Calls must not run concurrently.
     pub(super) fn spend(&self, request: &Request, node_id: Option<u64>, key: &[u8]) -> anyhow::Result<()> {
         let mut record = self.verify(request)?;
+        record.reserved.remove(&hash(&request.attempt.0));
         record.granted.insert(hash_of_request(request), Granted { node_id, key_hash: hash(key) });
         self.save(&record)
     }

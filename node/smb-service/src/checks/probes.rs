@@ -8,6 +8,7 @@
 
 mod domain;
 mod empty_server;
+pub mod lost_protections;
 mod starvation;
 
 use std::fs;
@@ -166,6 +167,7 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
     });
 
     empty_server::start(samba, shares, context, stop);
+    lost_protections::start(samba, shares, context, stop);
 
     let shares = Arc::clone(shares);
     let mut member = Member::new(tools, has_dfs);
@@ -400,7 +402,7 @@ impl Sids {
         let files = [
             self.smb_conf.clone(),
             config.private_dir.join("secrets.tdb"),
-            config.private_dir.join("passdb.tdb"),
+            config.passdb.file().map(Path::to_owned).unwrap_or_default(),
             "/etc/passwd".into(),
         ];
         let changed_at =
@@ -439,7 +441,7 @@ impl Sids {
             true => DOMAIN_SID.facts([("", self.tools.domain_sid()?)]),
             false => MACHINE_SID.facts([("", self.tools.machine_sid()?)]),
         }];
-        if config.has_own_passdb {
+        if config.passdb.file().is_some() {
             let accounts = self.tools.accounts()?;
             facts.push(UID.facts(accounts.iter().filter_map(|(name, uid, _)| Some((name, (*uid)?)))));
             facts.push(USER.facts(accounts.iter().map(|(name, _, account)| (name, account))));

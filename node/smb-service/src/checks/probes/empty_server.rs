@@ -67,7 +67,7 @@ pub(super) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
         }
         let may_lack_import = has_clusterd && !matches!(users, Users::FoundAt(_));
         let lack = |topic: Topic, text: &str| -> Finding {
-            let advice = if may_lack_import { advice_to_import() } else { String::new() };
+            let advice = if may_lack_import { advice_to_import(&config) } else { String::new() };
             topic.finding(format!("{text}{advice}"))
         };
         if matches!(users, Users::Missing) {
@@ -87,7 +87,7 @@ pub(super) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
 /// domain member, because a separate probe tests logons there. Also returns false on a standby if its
 /// databases are on storage that is currently mounted by another node.
 fn needs_local_users(config: &samba::config::SambaConfig, protected: &[&ShareSection]) -> bool {
-    config.has_own_passdb
+    config.passdb.file().is_some()
         && config.domain.is_none()
         && !protected.iter().any(|share| share.admits_guests)
         && (config.clustering.is_some() || config.private_dir.join("secrets.tdb").exists())
@@ -103,9 +103,10 @@ impl Users {
     }
 }
 
-fn advice_to_import() -> String {
+fn advice_to_import(config: &samba::config::SambaConfig) -> String {
     let has_used_ctdb = Path::new(CTDB_DATABASES).read_dir().is_ok_and(|mut files| files.next().is_some());
-    let sources = if has_used_ctdb { CTDB_DATABASES } else { "/var/lib/samba /var/lib/samba/private" };
+    let files = if has_used_ctdb { vec![CTDB_DATABASES.into()] } else { config.local_databases() };
+    let sources = Vec::from_iter(files.iter().map(|file| file.to_string_lossy())).join(" ");
     format!(
         "; if Samba's earlier databases were never imported, stop Samba everywhere, and run \
          `holdfast databases import --replace {sources}`"
@@ -120,6 +121,7 @@ mod tests {
     fn servers_for_guests_and_domain_members_need_no_local_users() {
         for (option, are_needed) in [
             ("guest ok = No", true),
+            ("passdb backend = tdbsam:/etc/users.tdb", true),
             ("guest ok = Yes", false),
             ("security = ADS", false),
             ("passdb backend = ldapsam", false),

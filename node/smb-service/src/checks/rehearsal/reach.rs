@@ -137,7 +137,7 @@ impl Reach {
                 |ip: IpAddr| ip == *address || (ip.is_unspecified() && ip.is_ipv4() == address.is_ipv4());
             if !self.listeners.iter().any(|listener| accepts(listener.ip())) {
                 return Err(Unreached::Other(format!(
-                    "smbd would not listen at {address}: set \"bind interfaces only = no\", and restart it"
+                    "smbd would not listen at {address}: restart it, and check that \"interfaces\" has that network"
                 )));
             }
             match Interface::of(entry, &self.public) {
@@ -200,7 +200,11 @@ impl Reach {
 }
 
 /// The addresses at which `smbd` listens, starting with the one that clients are most likely to use.
-async fn listeners_of(smbd: u32) -> io::Result<Vec<SocketAddr>> {
+///
+/// # Errors
+///
+/// Fails if the sockets of the process cannot be listed.
+pub async fn listeners_of(smbd: u32) -> io::Result<Vec<SocketAddr>> {
     let read = move || io::Result::Ok((TcpTable::of(smbd)?, sockets_of(smbd)?));
     let (table, own) = os::run_blocking(read).await?;
     let sockets =
