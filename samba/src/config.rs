@@ -92,7 +92,6 @@ const NEEDED_FOR_DFS: [(&str, bool); 2] = [("msdfs root", true), ("msdfs shuffle
 /// Unless this option is enabled, smbd does not answer requests for DFS referrals.
 const HOST_MSDFS: &str = "host msdfs";
 
-
 /// The option that decides whether changes made through durable opens are synced before they are
 /// acknowledged. Its value is `strict` (the default) or [`RELAXED`].
 const DURABILITY: &str = "holdfast:durability";

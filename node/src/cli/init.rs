@@ -24,7 +24,7 @@ use super::from_ctdb;
 use super::local_shares::LocalShares;
 use super::machine::{self, Machine};
 use super::output::print;
-use super::preflight::Preflight;
+use super::preflight::{Preflight, mention_slow_disk};
 use super::token::instruction;
 
 /// Printed after the help of this command.
@@ -100,6 +100,7 @@ pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
             .context("nothing was written")?;
     }
     init.preflight.check_fence(config).context("nothing was written")?;
+    mention_slow_disk(config)?;
     if !init.from_ctdb {
         check_public_addresses(config)?;
     }

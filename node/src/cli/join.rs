@@ -19,7 +19,7 @@ use super::connect::ask;
 use super::from_ctdb;
 use super::machine::{self, Machine};
 use super::output::{print, printable};
-use super::preflight::Preflight;
+use super::preflight::{Preflight, mention_slow_disk};
 
 /// The environment variable in which a script can pass the token.
 const TOKEN_VARIABLE: &str = "HOLDFAST_TOKEN";
@@ -172,6 +172,10 @@ fn prepare(join: &Join, token: &Token, address: &str, preview: &Preview) -> anyh
         !remote || (!preview.is_all_active && config.samba.is_some()),
         "--remote needs a cluster in which one Samba at a time serves a share"
     );
+    if token.is_file_server && !remote {
+        preflight.check_fence(&config)?;
+    }
+    mention_slow_disk(&config)?;
     if let Some(samba) = &config.samba {
         // The storage of a remote node differs by design, so it is not compared.
         preflight.run(samba, (!remote).then_some(preview), false)?;

@@ -68,6 +68,15 @@ impl Preflight {
     }
 }
 
+/// Says what the disk of the data directory would cost, if it is slow.
+pub(super) fn mention_slow_disk(config: &daemon::config::Config) -> anyhow::Result<()> {
+    // A directory that cannot be written is reported when the node's files are.
+    if let Ok(Some(advice)) = cluster::raft::slow_disk_advice(&config.node.data_dir) {
+        print(&format!("note: {advice}"))?;
+    }
+    Ok(())
+}
+
 fn judge(own: &Inspection, preview: Option<&Preview>) -> Findings {
     let mut findings = Findings::default();
     let mut problems = Vec::from_iter(own.unstable_file_ids.iter().map(|found| ("file ids", found.clone())));

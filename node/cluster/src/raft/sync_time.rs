@@ -24,13 +24,14 @@ const SLOW_FROM: Duration = Duration::from_millis(5);
 const SAMPLES_MIN: usize = 12;
 const SAMPLES_MAX: usize = 64;
 
-/// Times some syncs in the existing directory `data_dir`. If the disk is slow, says what that costs.
+/// Times some syncs where `data_dir` is, or will be. If the disk is slow, says what that costs.
 ///
 /// # Errors
 ///
 /// Fails if no file can be written there.
 pub fn slow_disk_advice(data_dir: &Path) -> io::Result<Option<String>> {
-    let mut file = tempfile::tempfile_in(data_dir)?;
+    let existing = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(data_dir);
+    let mut file = tempfile::tempfile_in(existing)?;
     let times = SyncTimes::default();
     for _ in 0..SAMPLES_MIN {
         file.write_all(&[1; 512])?;
