@@ -46,7 +46,7 @@ use crate::file::{
 use crate::tdb::{Database, TdbError};
 
 /// The version of this protocol, checked in [`Request::Hello`].
-pub const PROTOCOL: u16 = 16;
+pub const PROTOCOL: u16 = 17;
 
 /// A wildcard file key that no real file has. While at least one file is waiting to be deleted, the sidecar
 /// also marks this key as due for deletion in the shared page. By looking up this key, `smbd` can tell
