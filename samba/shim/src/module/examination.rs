@@ -36,7 +36,7 @@ pub(super) fn examine(frame: &Frame, job: &Examination) -> Vec<Option<FileStamp>
 
 fn enter<'a>(frame: &'a Frame, share: libc::c_int, job: &Examination, session: Opaque) -> Option<Conn<'a>> {
     let root = c_string(&job.directory).ok()?;
-    let connect = || connect_unchecked(frame, share, &root, session);
+    let connect = || connect_unchecked(frame, share, &root, session, c"");
     // SAFETY: the session exists, and the two calls are made as a pair.
     unsafe {
         match connect() {
