@@ -118,7 +118,7 @@ pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
     );
     activation.require_consent().context("nothing was written")?;
 
-    let snapshot = Snapshot::take(config).context("nothing was written")?;
+    let snapshot = Snapshot::take(config).context("nothing was written")?.with_marks(activation.roots());
     if let Err(error) = founding::begin(&config.path, &site).and_then(|()| founding.write()) {
         return Err(activation.abandon(config, snapshot, error));
     }

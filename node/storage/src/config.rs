@@ -228,7 +228,7 @@ impl Recognised {
         let module = self.kind.file_id_module();
         (self.mount.is_some() && self.kind.needs_fence() && !self.share.has_module(module)).then(|| {
             format!(
-                "the file ids of share {name} change with each mount: add {module} to its \"vfs objects\""
+                "the file ids of share {name} change with each mount: add {module} to its \"vfs objects\", after the modules of [global], which that line replaces"
             )
         })
     }

@@ -38,10 +38,8 @@ pub struct FileState {
     pub is_dirty: bool,
     /// Whether another client has changed the data while this open's client still caches reads.
     pub is_stale: bool,
-    /// Whether the open uses relaxed durability. For such an open, the log entry that sets `is_dirty` is
-    /// acknowledged before a quorum has synced it to disk. A power failure can therefore lose that entry. So
-    /// whenever the log may have lost entries, the cluster assumes that the open is dirty. Needs cluster
-    /// version 5.
+    /// Whether the open uses relaxed durability. If the log may have lost entries, one of them may have set
+    /// `is_dirty`, so the cluster then assumes that such an open is dirty.
     pub is_relaxed: bool,
     /// The device number of the share's root, as the SMB server sees it. 0 if it is unknown.
     pub root_device: u64,

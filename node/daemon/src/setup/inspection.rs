@@ -14,7 +14,7 @@ use proto::pb::ops::v1::Facts;
 use samba::CommandError;
 use samba::config::{ConfigError, Problem, ShareSection};
 use shim_protocol::DEVICE_LINE;
-use shim_protocol::mark::{self, Claim, Mark};
+use shim_protocol::mark::{Claim, Mark};
 use smb_service::checks::probes;
 use smb_service::checks::rehearsal::ROOT;
 use smb_service::config::SambaConfig;
@@ -116,10 +116,9 @@ fn foreign_mark(share: &ShareSection, mounts: &Mounts) -> Option<String> {
     if !share.has_fixed_path() || share.bypasses_kernel() || is_read_only {
         return None;
     }
-    let mut value = [0; mark::LEN_MAX];
-    let len = rustix::fs::getxattr(&share.path, mark::ATTRIBUTE, &mut value).ok()?;
+    let found = super::snapshot::mark_of(&share.path)?;
     let new = Mark { cluster: 0, generation: (0, 0), inode: fs::metadata(&share.path).ok()?.ino() };
-    match new.claim(&value[..len], &share.replaced_marks) {
+    match new.claim(&found, &share.replaced_marks) {
         Claim::OtherCluster(found) => Some(smb_service::other_cluster(&share.name, found)),
         _ => None,
     }

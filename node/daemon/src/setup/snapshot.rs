@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use cluster::net::pki::Authority;
+use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
+use shim_protocol::mark;
 
 use super::founding;
 use crate::config::Config;
@@ -22,6 +24,8 @@ enum Before {
     File(Vec<u8>),
     /// A directory with entries. They may be another program's, so it is left alone.
     Used,
+    /// The root of a share, with the mark that it had.
+    Root(Option<Vec<u8>>),
 }
 
 impl Snapshot {
@@ -47,6 +51,14 @@ impl Snapshot {
             Ok((path, before))
         };
         paths.into_iter().map(with_state).collect::<anyhow::Result<_>>().map(Self)
+    }
+
+    /// Also looks at the marks on the roots of shares. The mark of a cluster whose founding has failed would
+    /// keep the next one out.
+    #[must_use]
+    pub fn with_marks(mut self, roots: impl IntoIterator<Item = PathBuf>) -> Self {
+        self.0.extend(roots.into_iter().map(|root| (root.clone(), Before::Root(mark_of(&root)))));
+        self
     }
 
     /// Removes what has been created since, and restores the files that have changed. Stop the daemons first.
@@ -78,9 +90,18 @@ impl Before {
                 entries(path)?.iter().try_for_each(|entry| remove(entry))
             }
             Self::File(content) if fs::read(path)? != *content => support::files::rewrite(path, content),
+            Self::Root(before) if mark_of(path) != *before => Ok(match before {
+                Some(before) => setxattr(path, mark::ATTRIBUTE, before, XattrFlags::empty())?,
+                None => removexattr(path, mark::ATTRIBUTE)?,
+            }),
             _ => Ok(()),
         }
     }
+}
+
+pub(super) fn mark_of(root: &Path) -> Option<Vec<u8>> {
+    let mut value = [0; mark::LEN_MAX];
+    getxattr(root, mark::ATTRIBUTE, &mut value).ok().map(|len| value[..len].to_vec())
 }
 
 /// A data directory may be a file system of its own, whose `lost+found` does not count.
@@ -112,4 +133,19 @@ fn only_what_the_setup_has_made_is_removed() {
     assert_eq!(fs::read_to_string(path("holdfast.toml")).unwrap(), text);
     assert!(["data/lost+found", "pki/of-the-site"].iter().all(|name| path(name).exists()));
     assert!(["data/log", "tls", "node.toml", "clusterd.key"].iter().all(|name| !path(name).exists()));
+}
+
+#[test]
+fn the_mark_of_a_failed_founding_is_taken_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let [unmarked, marked, missing] = ["unmarked", "marked", "missing"].map(|name| dir.path().join(name));
+    let set = |root: &Path, mark: &str| setxattr(root, mark::ATTRIBUTE, mark.as_bytes(), XattrFlags::empty());
+    [&unmarked, &marked].iter().for_each(|root| fs::create_dir(root).unwrap());
+    set(&marked, "old").unwrap();
+    let snapshot = Snapshot(Vec::new()).with_marks([unmarked.clone(), marked.clone(), missing]);
+
+    [&unmarked, &marked].iter().for_each(|root| set(root, "new").unwrap());
+    snapshot.restore().unwrap();
+
+    assert_eq!([mark_of(&unmarked), mark_of(&marked)], [None, Some(b"old".to_vec())]);
 }

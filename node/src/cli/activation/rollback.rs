@@ -1,6 +1,7 @@
 //! Takes back the steps of an activation that has failed.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
@@ -35,6 +36,12 @@ pub(in crate::cli) enum OnFailure {
 pub(in crate::cli) struct NotPutBack(String);
 
 impl Activation {
+    /// The roots of the shares that have one root on a mount.
+    pub(in crate::cli) fn roots(&self) -> impl Iterator<Item = PathBuf> {
+        let shares = self.conf.iter().flat_map(|conf| &conf.shares);
+        shares.filter(|it| it.has_fixed_path() && !it.bypasses_kernel()).map(|share| share.path.clone())
+    }
+
     /// Takes back the node's files after a failure that came before the first step.
     pub(in crate::cli) fn abandon(
         &self,
