@@ -5,9 +5,9 @@
 //!
 //! - The record has the creation time of its own file. A copy of the file has another one.
 //! - Each node numbers its starts, and remembers the newest [`Start`] of each peer. A directory is stale if a
-//!   peer remembers a start of this node that the directory lacks. This also finds a snapshot of a whole disk.
-//!   A restart increments the number only if a peer was told the previous number. Otherwise a node with a stale
-//!   directory could restart until its number overtook the one that its peers remember.
+//!   peer remembers a start of this node that the directory lacks. This also finds a snapshot of a whole
+//!   disk. A restart increments the number only if a peer was told the previous number. Otherwise a node with
+//!   a stale directory could restart until its number overtook the one that its peers remember.
 //!
 //! # What must stay true
 //!

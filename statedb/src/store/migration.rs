@@ -1,8 +1,8 @@
 //! Completes a data directory that release 0.4.0 has left.
 //!
-//! That release sent votes and acknowledged entries before its log had synced them. It kept the newest vote in
-//! the file `vote`, and the newest entries on tmpfs. After this migration, either the log has all that the node
-//! has promised, or the node knows that it must be rebuilt.
+//! That release sent votes and acknowledged entries before its log had synced them. It kept the newest vote
+//! in the file `vote`, and the newest entries on tmpfs. After this migration, either the log has all that the
+//! node has promised, or the node knows that it must be rebuilt.
 
 mod tail;
 #[cfg(test)]
@@ -54,8 +54,8 @@ impl Unsynced {
     }
 }
 
-/// Migrates `data_dir` of the node `id`, if release 0.4.0 was the last to use it. `boot_id` is the kernel's id
-/// of the machine's current boot. Call this before the other stores read `log`. It can be interrupted and
+/// Migrates `data_dir` of the node `id`, if release 0.4.0 was the last to use it. `boot_id` is the kernel's
+/// id of the machine's current boot. Call this before the other stores read `log`. It can be interrupted and
 /// repeated.
 ///
 /// # Errors

@@ -1,10 +1,10 @@
 //! A model of election, commit and recovery, for the model checker `stateright`.
 //!
 //! Raft assumes that a node never forgets a vote or an entry. Holdfast syncs both before it answers, but a
-//! disk can be lost or replaced by an old copy. The checker verifies that no acknowledged entry is lost. To do
-//! so, it tries every order of the following events, within small bounds. Machines crash. Disks are lost or
-//! replaced. Leaders keep running, unaware that they have been replaced. Messages arrive late, out of order,
-//! or never.
+//! disk can be lost or replaced by an old copy. The checker verifies that no acknowledged entry is lost. To
+//! do so, it tries every order of the following events, within small bounds. Machines crash. Disks are lost
+//! or replaced. Leaders keep running, unaware that they have been replaced. Messages arrive late, out of
+//! order, or never.
 //!
 //! `node/cluster/src/raft/recovery.rs` explains how a node without its data is rebuilt: a leader commits an
 //! entry for it (a *barrier*).
@@ -16,8 +16,8 @@
 //! That method can lose an entry, as follows. Before its loss, the node votes for a
 //! candidate in a later term. None of the reporting nodes knows about that term, so the recovered node
 //! follows the old leader, and acknowledges a new entry. The candidate then gets one more vote, and becomes
-//! leader although it lacks that entry. Waiting until the election is over does not help, because a candidate can
-//! be paused indefinitely.
+//! leader although it lacks that entry. Waiting until the election is over does not help, because a candidate
+//! can be paused indefinitely.
 //!
 //! To prevent this loss, the recovering node has the leader commit a new entry, on a quorum that does not
 //! include the recovering node. The candidate began its campaign earlier, so it lacks that entry, and every
@@ -26,11 +26,12 @@
 //!
 //! # An old copy of a disk
 //!
-//! A node cannot tell from its disk alone that the whole disk is an old snapshot. The model assumes that the node finds
-//! this out before it participates. That could be achieved as follows. A node numbers its starts. After each
-//! start, it participates only once a quorum knows the new number. This quorum may include the node itself.
-//! If the node's disk may have been replaced, the node first asks a quorum of the other nodes for its latest
-//! start number. The two quorums overlap, so at least one of the asked nodes knows that number.
+//! A node cannot tell from its disk alone that the whole disk is an old snapshot. The model assumes that the
+//! node finds this out before it participates. That could be achieved as follows. A node numbers its starts.
+//! After each start, it participates only once a quorum knows the new number. This quorum may include the
+//! node itself. If the node's disk may have been replaced, the node first asks a quorum of the other nodes
+//! for its latest start number. The two quorums overlap, so at least one of the asked nodes knows that
+//! number.
 //!
 //! `holdfast` gives a weaker guarantee. A restarted node does not wait for answers from a quorum of the other
 //! nodes. If it did, a node in a cluster of three could not rejoin while another node is down. Instead, the

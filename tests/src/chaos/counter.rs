@@ -86,7 +86,8 @@ impl Counter {
     }
 }
 
-/// Adds one to the counter, unless it is locked. Returns the file, which still has the lock, and the new number.
+/// Adds one to the counter, unless it is locked. Returns the file, which still has the lock, and the new
+/// number.
 fn add_one(path: &Path) -> io::Result<Option<(File, u64)>> {
     let file = File::options().read(true).write(true).open(path)?;
     let (l_type, l_whence) = (libc::F_WRLCK as _, libc::SEEK_SET as _);
@@ -134,8 +135,8 @@ impl CountingClient {
 
     async fn work(&mut self, shared: &SharedState, connected: &Connected) -> Result<(), Interrupted> {
         if let Some(open) = &self.open {
-            // The reclaim may be refused, because the local program may have taken the range meanwhile. If it is
-            // granted, the client goes on with the number that it has read.
+            // The reclaim may be refused, because the local program may have taken the range meanwhile. If it
+            // is granted, the client goes on with the number that it has read.
             self.open = answer(connected.tree.create(open.reconnect_request()).await)?.ok();
             self.next.take_if(|_| self.open.is_none());
             let counted = answer(self.finish(shared).await)?;

@@ -33,7 +33,8 @@ impl Cluster {
     /// in memory are emptied.
     ///
     /// # Panics
-    /// Unless the [disks](super::Disks::lose_power) and the [shares](super::ClusterOptions::volumes) are volumes.
+    /// Unless the [disks](super::Disks::lose_power) and the [shares](super::ClusterOptions::volumes) are
+    /// volumes.
     pub fn cut_power_of_site(&mut self) -> Result<()> {
         self.kill_all()?;
         for (index, node) in self.nodes.iter().enumerate() {

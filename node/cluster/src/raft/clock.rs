@@ -9,8 +9,8 @@
 //! The clock pauses while no client would be able to reclaim its open. The only effect of a pause is that
 //! deadlines are postponed. There are two cases:
 //!
-//! - If no entry commits, for whatever reason, the clock runs for another [`STEP_MAX`] and then pauses. An idle
-//!   cluster commits rarely and has no deadlines, so its clock runs for [`IDLE_STEP_MAX`].
+//! - If no entry commits, for whatever reason, the clock runs for another [`STEP_MAX`] and then pauses. An
+//!   idle cluster commits rarely and has no deadlines, so its clock runs for [`IDLE_STEP_MAX`].
 //! - The clock pauses while no SMB service can accept clients, or while clients wait for a storage fence, a
 //!   sidecar or the storage. Such a pause lasts at most [`WITHOUT_SERVICE_MAX`].
 //!

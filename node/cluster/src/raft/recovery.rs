@@ -1,9 +1,9 @@
-//! Rebuilds a node whose data directory is empty or stale. Meanwhile Raft runs, but the node is non-voting: it
-//! accepts no vote request, entry or snapshot.
+//! Rebuilds a node whose data directory is empty or stale. Meanwhile Raft runs, but the node is non-voting:
+//! it accepts no vote request, entry or snapshot.
 //!
 //! The leader commits a barrier (a no-op log entry) without the help of this node, which then installs a
-//! snapshot that includes the barrier. The barrier was acknowledged by a quorum, and at that time no member of
-//! the quorum had voted in a term later than the leader's. Therefore:
+//! snapshot that includes the barrier. The barrier was acknowledged by a quorum, and at that time no member
+//! of the quorum had voted in a term later than the leader's. Therefore:
 //!
 //! - The leader has every entry that was committed with this node's acknowledgement.
 //! - A vote that this node has forgotten cannot elect a leader. The candidate that got the vote also needs a

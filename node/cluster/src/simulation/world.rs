@@ -63,8 +63,9 @@ const DEFAULT_PROFILE_EVERY: u64 = 3;
 /// How long the cluster works undisturbed before the first fault, and in a pause between two faults.
 const UNDISTURBED_MS: u64 = 3000;
 
-/// One in this many faults is followed by a pause, which begins when all nodes are back. Without these pauses,
-/// some node would nearly always be down, and a crash of a whole, busy cluster would rarely be tested.
+/// One in this many faults is followed by a pause, which begins when all nodes are back. Without these
+/// pauses, some node would nearly always be down, and a crash of a whole, busy cluster would rarely be
+/// tested.
 const PAUSE_EVERY: u32 = 4;
 
 /// The choices for a cluster's maximum sync time, in milliseconds. With slow disks, nearly every crash
@@ -499,8 +500,8 @@ impl World {
     /// to lose the durable opens that those nodes had not yet synced to disk.
     fn majority_may_have_forgotten(&mut self) {
         let nodes = || self.nodes.values();
-        // If some node's log is damaged, only the leader knows which entries that log should have, and it keeps
-        // that knowledge only in memory.
+        // If some node's log is damaged, only the leader knows which entries that log should have, and it
+        // keeps that knowledge only in memory.
         let memory_counts = nodes().any(|node| node.is_damaged);
         let forgetting =
             nodes().filter(|node| (node.has_lost_power && memory_counts) || node.forgot_at_ms.is_some());

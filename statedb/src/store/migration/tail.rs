@@ -82,8 +82,8 @@ fn split_payload<'a>(frames: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(payload)
 }
 
-/// Applies to `log` the changes of the process `writer` that the log lacks, without syncing them. Returns false
-/// if the tail in `dir` is missing or incomplete.
+/// Applies to `log` the changes of the process `writer` that the log lacks, without syncing them. Returns
+/// false if the tail in `dir` is missing or incomplete.
 pub(super) fn restore(dir: &Path, writer: Writer, log: &LogStore) -> Result<bool, StoreError> {
     let Some(changes) = read(dir, writer)? else { return Ok(false) };
     let mut end = LogEnd::default();

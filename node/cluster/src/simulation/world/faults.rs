@@ -76,8 +76,8 @@ pub(super) enum Later {
 }
 
 impl Fault {
-    /// How long a machine stays switched off in `LoseMachine`, or partitioned in `CutOff`. That is longer than
-    /// any process waits for its lease.
+    /// How long a machine stays switched off in `LoseMachine`, or partitioned in `CutOff`. That is longer
+    /// than any process waits for its lease.
     const AWAY_FOR_MS: u64 = 80_000;
 
     /// The maximum duration of a randomly chosen fault. Faults that take long to detect may last twice as
