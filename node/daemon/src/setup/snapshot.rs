@@ -90,10 +90,10 @@ impl Before {
                 entries(path)?.iter().try_for_each(|entry| remove(entry))
             }
             Self::File(content) if fs::read(path)? != *content => support::files::rewrite(path, content),
-            Self::Root(before) if mark_of(path) != *before => Ok(match before {
-                Some(before) => setxattr(path, mark::ATTRIBUTE, before, XattrFlags::empty())?,
-                None => removexattr(path, mark::ATTRIBUTE)?,
-            }),
+            Self::Root(before) if mark_of(path) != *before => match before {
+                Some(before) => Ok(setxattr(path, mark::ATTRIBUTE, before, XattrFlags::empty())?),
+                None => Ok(removexattr(path, mark::ATTRIBUTE)?),
+            },
             _ => Ok(()),
         }
     }
