@@ -34,8 +34,9 @@ const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 230);
 const AGENT_PORT: u16 = 7000;
 
 /// A request to the guest counts as hung after this time. The time must be longer than three minutes, because
-/// Linux needs that long to notice that a server has stopped responding.
-const HANGS_AFTER: Duration = Duration::from_secs(240);
+/// Linux needs that long to notice that a server has stopped responding. A test that runs in the guest, and
+/// waits for an NFS lease to end, takes nearly four.
+const HANGS_AFTER: Duration = Duration::from_mins(8);
 
 /// A guest kernel that `tests/linux/make` installs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Display, clap::ValueEnum)]

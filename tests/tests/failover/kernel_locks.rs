@@ -221,8 +221,8 @@ async fn count_together(options: ClusterOptions) {
         thread::spawn(move || {
             let (local, updates, stops) = &*state;
             while !stops.load(SeqCst) {
-                // Files have coarse times, in which two writes within a few milliseconds look like one.
-                thread::sleep(Duration::from_millis(15));
+                // To a file system's coarse clock, two writes within a few milliseconds look like one.
+                wait::blocking_let_pass("a tick of that clock", Duration::from_millis(15));
                 if local.try_lock(COUNTER) {
                     local.count();
                     updates.fetch_add(1, SeqCst);

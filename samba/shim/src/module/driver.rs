@@ -76,7 +76,10 @@ pub(super) fn feed(file: FileId, event: impl FnOnce(&mut Machine<Rc<Response>>))
             Action::Report { is_changing } => report(file, is_changing),
             Action::Release(response, result) => {
                 response.note(result);
-                if kernel_locks::report_before_release(file) || response.awaits_reports.get() {
+                if kernel_locks::needs_report(file) {
+                    feed(file, Machine::settles);
+                }
+                if kernel_locks::is_locked(file) || response.awaits_reports.get() {
                     outbox::keep_for(&file.key(), response);
                 }
             }

@@ -11,13 +11,10 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::mem::{self, ManuallyDrop};
-use std::rc::Rc;
 
-use durability::Wait;
 use shim_protocol::Database;
 
-use super::pending::Response;
-use super::{driver, files, stamp};
+use super::{files, stamp};
 use crate::abi::databases;
 use crate::abi::smbd::{FileId, Fsp};
 use crate::self_fence::{self, successor::Watched};
@@ -103,41 +100,38 @@ pub(super) fn note(fsp: Fsp, holds: bool) -> bool {
     holds && has_held != Some(true)
 }
 
-/// Call this at the end of a LOCK. Does nothing unless `fsp` is a durable handle of `file`, so `fsp` may have
-/// been freed.
-pub(super) fn end_lock(fsp: Fsp, file: FileId) {
+/// Call this at the end of a LOCK. Returns whether the file has to be reported before the response. Does
+/// nothing unless `fsp` is a durable handle of `file`, so `fsp` may have been freed.
+pub(super) fn end_lock(fsp: Fsp, file: FileId) -> bool {
     let open = files::with(file, |known| Some(known.opens.iter().find(|open| open.fsp == fsp)?.id));
-    let Some(open) = open.flatten().filter(|_| fsp.conn().has_posix_locking()) else { return };
+    let Some(open) = open.flatten().filter(|_| fsp.conn().has_posix_locking()) else { return false };
     // Locks break a lease that is shared, so only a handle with write caching can be reclaimed with them.
     let holds = fsp.has_write_caching() && !ranges_of(fsp, open).is_empty();
     if !note(fsp, holds) || files::is_announced_dirty(file) {
-        return;
+        return false;
+    }
+    if files::with(file, |known| known.machine.needs_ticks()) == Some(true) {
+        return true;
     }
     let found = stamp::of(fsp).map(|found| found.stamp);
-    let is_touched = files::with(file, |it| !it.machine.needs_ticks() && found != Some(it.reported));
-    if is_touched == Some(true) {
+    let is_touched = files::with(file, |known| found != Some(known.reported)) == Some(true);
+    if is_touched {
         lockers(|all| all.get_mut(&file).into_iter().flatten().for_each(|locker| locker.has_rival = true));
-    } else if files::with(file, |known| known.machine.needs_ticks()) != Some(true) {
-        return;
     }
-    driver::settle(fsp);
-    let response = Rc::<Response>::default();
-    driver::feed(file, |machine| machine.responds(Rc::clone(&response), Wait::Everything, false));
-    driver::hold_output(response, false);
+    is_touched
 }
 
-/// Call this before a response about `file` is released. Reports the file if it is locked and has just come
-/// to rest. Returns whether the response has to wait for the file's reports.
-pub(super) fn report_before_release(file: FileId) -> bool {
-    let is_locked = any_of(file, |locker| locker.holds);
-    let is_due = |known: &mut files::File| {
-        let machine = &known.machine;
+/// Whether responses about `file` have to wait for its reports.
+pub(super) fn is_locked(file: FileId) -> bool {
+    any_of(file, |locker| locker.holds)
+}
+
+/// Whether `file` is locked, and its changes have just been synced but not reported.
+pub(super) fn needs_report(file: FileId) -> bool {
+    let is_due = |files::File { machine, .. }: &mut files::File| {
         machine.needs_ticks() && !machine.has_change_in_flight() && !machine.has_unsynced_client_changes()
     };
-    if is_locked && files::with(file, is_due) == Some(true) {
-        driver::feed(file, |machine| machine.settles());
-    }
-    is_locked
+    is_locked(file) && files::with(file, is_due) == Some(true)
 }
 
 /// Whether another program is likely to take the file's ranges as soon as this process dies.

@@ -11,6 +11,7 @@
 use std::mem;
 use std::rc::Rc;
 
+use durability::Wait;
 use shim_protocol::{Database, Reply, Request, TdbError};
 
 use super::files::{self, Unreported};
@@ -71,7 +72,9 @@ pub(super) unsafe fn report_before_response(request: tevent::Request) {
     struct Reports(Fsp<'static>, FileId);
     impl Drop for Reports {
         fn drop(&mut self) {
-            kernel_locks::end_lock(self.0, self.1);
+            if kernel_locks::end_lock(self.0, self.1) {
+                report_file(self.0, self.1);
+            }
             report(self.0, self.1);
         }
     }
@@ -81,6 +84,14 @@ pub(super) unsafe fn report_before_response(request: tevent::Request) {
     if request.keep(Reports(fsp, fsp.file_id())).is_none() {
         self_fence::end_process();
     }
+}
+
+/// Syncs and reports a file, and holds the output until that is committed.
+fn report_file(fsp: Fsp, file: FileId) {
+    driver::settle(fsp);
+    let response = Rc::<Response>::default();
+    driver::feed(file, |machine| machine.responds(Rc::clone(&response), Wait::Everything, false));
+    driver::hold_output(response, false);
 }
 
 /// Reports the locks and sequences of a handle that the cluster does not know yet, and holds the output until

@@ -152,9 +152,18 @@ fn opening() -> Option<Reclaim> {
     if let Phase::Opening(reclaim) = PHASE.get() { Some(reclaim) } else { None }
 }
 
-/// The handle that Samba has opened for the reclaim of a protected open, until Samba grants or refuses it.
-pub(super) fn reopened() -> Option<Fsp<'static>> {
-    opening().filter(|reclaim| reclaim.claimed.known.is_some())?.fsp
+/// Turns `posix locking` off while Samba decides whether it gives a protected handle with locks back.
+/// [`relock`] then takes those locks.
+///
+/// # Safety
+///
+/// The caller must meet the requirements of Samba's function of the same name.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn lp_posix_locking(share: *const c_int) -> bool {
+    let reopened = || opening().filter(|reclaim| reclaim.claimed.known.is_some())?.fsp;
+    // SAFETY: the caller's argument is passed through.
+    let is_on = unsafe { smbd::lp_posix_locking(share) };
+    is_on && !reopened().is_some_and(relock::note_locks)
 }
 
 /// Wraps Samba's VFS operation `durable_reconnect`. The arguments `a4` to `a9` are passed on unchanged. In

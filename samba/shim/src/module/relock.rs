@@ -18,7 +18,7 @@ use shim_protocol::{FileState, Refusal, Request};
 
 use super::kernel_locks::{self, Range};
 use super::own_opens::own_opens;
-use super::{lock_view, reclaim, stamp};
+use super::{lock_view, stamp};
 use crate::abi::libtdb::Data;
 use crate::abi::smbd::{self, Flag, Fsp};
 use crate::abi::status::SUCCESS;
@@ -66,21 +66,13 @@ mod samba {
     }
 }
 
-/// Turns `posix locking` off while Samba decides whether it gives a protected handle with locks back.
-///
-/// # Safety
-///
-/// The caller must meet the requirements of Samba's function of the same name.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn lp_posix_locking(share: *const c_int) -> bool {
-    // SAFETY: the caller's argument is passed through.
-    let is_on = unsafe { smbd::lp_posix_locking(share) };
-    let Some(fsp) = reclaim::reopened().filter(|_| is_on) else { return is_on };
+/// Notes the locks of a handle that Samba has reopened, for [`take`]. Returns whether it has any.
+pub(super) fn note_locks(fsp: Fsp) -> bool {
     let open = own_opens(|own| own.last);
     let ranges = kernel_locks::ranges_of(fsp, open);
-    let has_none = ranges.is_empty();
-    OVERLOOKED.set((!has_none).then_some((open, ranges)));
-    has_none
+    let has_locks = !ranges.is_empty();
+    OVERLOOKED.set(has_locks.then_some((open, ranges)));
+    has_locks
 }
 
 /// Takes the kernel locks of the handle that Samba has just reopened for `open`. After an error, the caller
