@@ -72,9 +72,9 @@ pub use databases::{
 pub use delete_on_close::{DeletePending, DeleteState};
 pub use drain::DrainCause;
 pub use event::{Event, EventKind, Subject};
-pub use examination::{Examination, FileExamined};
+pub use examination::Examination;
 pub use fence_target::{FenceTarget, FenceTerms, FencedMachine, SESSIONS_MAX, StorageSession, TargetChange};
-pub use file_state::{FileChanging, FileStamp, FileState, FileSynced};
+pub use file_state::{FileChanging, FileExamined, FileStamp, FileState, FileSynced};
 pub use hash::fnv_1a;
 pub use hook::HookReport;
 pub use ids::{

@@ -9,8 +9,8 @@
 //! file is never deleted for it. The same happens if nobody could examine the file.
 
 use crate::state::{
-    ClusterVersion, Durability, DurableFileId, FileKey, FileStamp, FileState, NodeId, NodeState, Open,
-    Outcome, State,
+    ClusterVersion, Durability, DurableFileId, FileExamined, FileKey, FileStamp, FileState, NodeId,
+    NodeState, Open, Outcome, State,
 };
 
 /// Which examination of a file is meant.
@@ -20,17 +20,6 @@ pub enum Examination {
     First,
     /// No such write can arrive any more.
     Final,
-}
-
-/// What a server has found of a file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FileExamined {
-    /// The file.
-    pub file: FileKey,
-    /// Its size and times.
-    pub stamp: FileStamp,
-    /// Whether the [final](Examination::Final) examination was due before the server read them.
-    pub is_final: bool,
 }
 
 impl FileState {

@@ -80,6 +80,17 @@ pub struct FileSynced {
     pub synced: FileStamp,
 }
 
+/// What a server has found of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileExamined {
+    /// The file.
+    pub file: FileKey,
+    /// Its size and times.
+    pub stamp: FileStamp,
+    /// Whether the [final](super::Examination::Final) examination was due before the server read them.
+    pub is_final: bool,
+}
+
 impl FileState {
     /// If the open is stale or dirty, returns the reason with which it must be closed. Such an open cannot be
     /// reclaimed, even if its file appears unchanged.
