@@ -9,7 +9,6 @@ use cluster::config::{Peer, Profile};
 use daemon::config::Config;
 use daemon::node_file::{Initial, NodeFile, Role};
 use daemon::setup::founding::{self, Founding, SAMPLE, Template, Topology};
-use daemon::setup::joining;
 use daemon::setup::snapshot::Snapshot;
 use daemon::setup::tokens::{self, Terms, Tokens};
 use proto::pb::join::v1::Site;
@@ -68,7 +67,7 @@ pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
     let is_correction = init.is_correction()?;
     let mut initial = match founding::never_started(&init.machine.config)? {
         Some(earlier) if init.machine.config.exists() => init.repeat(earlier)?,
-        None if joining::is_member(&init.machine.config)? => return run_on_node(&init, is_correction),
+        None if founding::is_member(&init.machine.config)? => return run_on_node(&init, is_correction),
         _ => Initial::default(),
     };
     let mut expected_nodes = Vec::new();
@@ -181,7 +180,7 @@ impl Init {
     /// Whether an earlier `init` has made a cluster of one node, and only `--storage` differs now.
     fn is_correction(&self) -> anyhow::Result<bool> {
         let path = &self.machine.config;
-        if self.storage.is_none() || !path.exists() || !joining::is_member(path)? {
+        if self.storage.is_none() || !path.exists() || !founding::is_member(path)? {
             return Ok(false);
         }
         let config = Config::load(path)?;

@@ -61,7 +61,7 @@ pub(super) fn run(join: &Join) -> anyhow::Result<()> {
     if join.token.is_some() {
         protect(path, &token)?;
     }
-    if joining::is_member(path)? && !joining::is_unfinished(path) {
+    if founding::is_member(path)? && !joining::is_unfinished(path) {
         let config = Config::load(path)?;
         let own = config.cluster.nodes.iter().find(|node| node.id == config.node.id);
         let own = own.map(|node| node.address.clone()).unwrap_or_default();
@@ -133,7 +133,7 @@ fn protect(path: &Path, token: &Token) -> anyhow::Result<()> {
     const SEEN: &str = "other users of this machine can see a token that is given as an argument";
     const ADVICE: &str = "revoke it with `holdfast token revoke` if it stays valid";
     // A join that has begun or is complete may have used the token up, and can go on all the same.
-    if joining::is_unfinished(path) || joining::is_member(path)? {
+    if joining::is_unfinished(path) || founding::is_member(path)? {
         if joining::is_unfinished(path) {
             _ = ask(joining::reserve(path, token));
         }
@@ -148,7 +148,7 @@ fn protect(path: &Path, token: &Token) -> anyhow::Result<()> {
 /// Asks the cluster for its preview, and has it connect to this machine's port.
 fn preview(path: &Path, token: &Token, address: &str) -> anyhow::Result<Preview> {
     // The sidecar of an unfinished join may listen already.
-    let listener = match joining::is_member(path)? {
+    let listener = match founding::is_member(path)? {
         true => None,
         false => machine::listen(address, own_configuration(path)?.node.listen)?,
     };
@@ -190,7 +190,7 @@ fn prepare(join: &Join, token: &Token, address: &str, preview: &Preview) -> anyh
         Some(site) => Some((site.clone(), plan(&config, site, &public, consent)?)),
         None => None,
     };
-    let is_new = !preview.replaces && !joining::is_member(path)?;
+    let is_new = !preview.replaces && !founding::is_member(path)?;
     Ok(Prepared { public, planned, snapshot: is_new.then(|| Snapshot::take(&config)).transpose()? })
 }
 

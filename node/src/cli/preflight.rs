@@ -32,7 +32,7 @@ impl Preflight {
     /// Fails if this machine could not be fenced as its own options file says.
     pub(super) fn check_fence(&self, config: &daemon::config::Config) -> anyhow::Result<()> {
         match &config.storage {
-            Some(storage) if !self.ignore_problems => storage.check_own_fence(),
+            Some(storage) if !self.ignore_problems => storage::check_own_fence(storage),
             _ => Ok(()),
         }
     }

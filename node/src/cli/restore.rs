@@ -73,7 +73,7 @@ pub(super) fn run(restore: &Restore) -> anyhow::Result<()> {
         plan.manifest.warnings.push(format!("the sidecar will not start until this is corrected: {error:#}"));
     }
     let storage = Config::load(&plan.manifest.config).ok().and_then(|config| config.storage);
-    if let Some(Err(error)) = storage.map(|storage| storage.check_own_fence()) {
+    if let Some(Err(error)) = storage.as_ref().map(storage::check_own_fence) {
         plan.manifest.warnings.push(format!("this machine cannot be fenced: {error:#}"));
     }
     let advice = format!("It is restored, as a node of the cluster {:016x}.\n\n{NEXT}", plan.cluster_id);

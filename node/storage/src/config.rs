@@ -160,18 +160,6 @@ impl StorageConfig {
         }
     }
 
-    /// Checks what this machine needs to be fenced, as far as that is possible before its sidecar runs.
-    ///
-    /// # Errors
-    ///
-    /// Fails if its file in `agents_dir` is invalid, or names a watchdog that does not exist.
-    pub fn check_own_fence(&self) -> anyhow::Result<()> {
-        match self.kind {
-            StorageKind::FenceAgent => crate::agent::check_own_file(&self.agents_dir),
-            _ => Ok(()),
-        }
-    }
-
     /// Appends one message for each invalid value.
     pub fn problems(&self, problems: &mut Vec<String>) {
         if self.fence_after_ms > Some(FENCE_TIMEOUT_MAX_MS) {

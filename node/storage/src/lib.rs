@@ -67,6 +67,18 @@ use self::mounts::OwnMounts;
 use self::objections::Objections;
 use self::watchdog::Watchdog;
 
+/// Checks what this machine needs to be fenced, as far as that is possible before its sidecar runs.
+///
+/// # Errors
+///
+/// Fails if its file in `agents_dir` is invalid, or names a watchdog that does not exist.
+pub fn check_own_fence(config: &StorageConfig) -> anyhow::Result<()> {
+    match config.kind {
+        StorageKind::FenceAgent => agent::check_own_file(&config.agents_dir),
+        _ => Ok(()),
+    }
+}
+
 /// The timeout for external programs that query or mount the storage.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -147,7 +147,7 @@ async fn a_rewrite_before_the_fence_costs_the_lease_and_is_never_deleted() {
     assert_job_keeps_its_data(&scene, &rewritten).await;
 }
 
-#[test(EverySamba, Long)]
+#[test(EverySamba, Ci)]
 async fn a_rewrite_after_the_crash_of_one_process_costs_the_lease_and_is_never_deleted() {
     let syncs = controlled_syncs(Duration::ZERO);
     let scene = Scene::start_with(Mode::Strict, pair().with_preload(&syncs)).await;

@@ -276,7 +276,7 @@ async fn count_together(options: ClusterOptions) {
     }
 }
 
-#[test(EverySamba, Long)]
+#[test(EverySamba, Ci)]
 async fn a_user_and_a_local_program_lose_no_update_of_a_counter_in_a_failover() {
     for options in pair().plain_and_protected() {
         count_together(options).await;

@@ -54,7 +54,7 @@ async fn connect(client: &Client) -> Result<Tree, SmbError> {
     client.connect(SocketAddr::new(Machine::free_address(), 445)).await?.tree_connect("projects").await
 }
 
-#[test(Samba, Networks, Long)]
+#[test(Samba, Networks, Ci)]
 fn a_pair_of_0_3_0_comes_back_with_its_users_its_links_and_a_hook_that_fences() {
     in_network(async {
         let dir = tempfile::tempdir().unwrap();

@@ -8,7 +8,7 @@ use crate::prelude::*;
 const OTHER: &str = "other";
 
 /// The controls are a file with one name, and a file whose names are all in one share.
-#[test(Samba, Long)]
+#[test(Samba, Ci)]
 async fn a_file_with_a_name_in_each_share_is_granted_by_one_node() {
     let mut cluster = Cluster::start(with_share_apart(OTHER)).await.unwrap();
     let [ours, theirs] = [SHARE, OTHER].map(|share| cluster.site().dir_of(share));

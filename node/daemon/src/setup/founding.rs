@@ -11,13 +11,25 @@ use prost::Message;
 use proto::pb::join::v1::Site;
 use support::config::Problems;
 
-use super::joining;
 use crate::config::Config;
 use crate::files::{Readers, make_key, read_if_there, write};
 use crate::node_file::{Initial, NodeFile, Role};
 
 /// The sample configuration. Its comments explain every setting.
 pub const SAMPLE: &str = include_str!("../../../../deploy/holdfast.toml");
+
+/// Whether this machine is already a cluster node, judging by the `node.toml` beside the configuration at
+/// `path`.
+///
+/// # Errors
+///
+/// Fails if the configuration exists but cannot be read or parsed.
+pub fn is_member(path: &Path) -> anyhow::Result<bool> {
+    if let Some(text) = read_if_there(path)? {
+        Config::without_node(path, &text)?;
+    }
+    Ok(NodeFile::beside(path).exists())
+}
 
 /// How the file servers work together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -279,7 +291,7 @@ pub fn begin(path: &Path, site: &Site) -> anyhow::Result<()> {
 /// Fails if the marker file cannot be read.
 pub fn unfinished(path: &Path) -> anyhow::Result<Option<Site>> {
     let note = note(path);
-    if !note.exists() || !joining::is_member(path)? {
+    if !note.exists() || !is_member(path)? {
         return Ok(None);
     }
     let bytes = fs::read(&note).with_context(|| format!("cannot read {}", note.display()))?;
@@ -307,7 +319,7 @@ pub(super) fn note(path: &Path) -> PathBuf {
 /// Fails if the machine is a node already.
 pub fn require_no_node(path: &Path) -> anyhow::Result<()> {
     ensure!(
-        !joining::is_member(path)?,
+        !is_member(path)?,
         "this machine is a node already, so nothing was written. To change the cluster, use `holdfast token create`, `holdfast addresses` or `holdfast settings`"
     );
     Ok(())

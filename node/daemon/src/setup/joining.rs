@@ -18,7 +18,7 @@ use proto::join::{Applicant, Refusal, Request, Secret, Token};
 use proto::pb::join::v1::{Grant, Node, Preview, Site};
 use tokio::time::sleep;
 
-use super::founding;
+use super::founding::{self, is_member};
 use super::tokens::ANONYMOUS;
 use crate::config::Config;
 use crate::files::{Readers, read, read_if_there, write};
@@ -39,19 +39,6 @@ pub struct Joined {
     /// Whether this machine already had a configuration file, which was kept even though it differs from the
     /// file that the cluster sent.
     pub has_other_configuration: bool,
-}
-
-/// Whether this machine is already a cluster node, judging by the `node.toml` beside the configuration at
-/// `path`.
-///
-/// # Errors
-///
-/// Fails if the configuration exists but cannot be read or parsed.
-pub fn is_member(path: &Path) -> anyhow::Result<bool> {
-    if let Some(text) = read_if_there(path)? {
-        Config::without_node(path, &text)?;
-    }
-    Ok(NodeFile::beside(path).exists())
 }
 
 /// Whether a [`join`](fn@join) has begun here, and was not [finished](finish).

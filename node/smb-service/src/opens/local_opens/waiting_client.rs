@@ -13,7 +13,7 @@ use super::{LocalOpen, LocalOpens, propose_and_apply};
 
 impl LocalOpens {
     /// Restarts the timeouts of the other disconnected opens that the client of `waiting` has in its share.
-    /// Only separate servers do so, because the nodes of a Samba cluster must not share NFS.
+    /// Only a node that may claim opens ahead of their client can do so.
     pub(crate) fn keep_other_opens(self: &Arc<Self>, waiting: DurableFileId) {
         let first = self.index().get(waiting).map(|local| local.description.clone());
         let Some(first) = first.filter(|_| self.smbd.topology.may_claim_ahead()) else { return };

@@ -15,7 +15,9 @@ use parking_lot::Mutex;
 use samba::OpenImage;
 use samba::records::file_key;
 use shim_protocol::{NamedFile, Reply};
-use statedb::{Command, DurableFileId, Examination, FileExamined, FileKey, Node, Open, ShareName, State};
+use statedb::{
+    ClusterVersion, Command, DurableFileId, Examination, FileExamined, FileKey, Node, Open, ShareName, State,
+};
 use support::tasks;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -301,6 +303,10 @@ impl Examinations {
         if let Some(Open { description, .. }) = self.opens.replica.verified_open(open) {
             let (share, path) = (description.share, description.path);
             warn!(durable_file_id = %open, %share, %path, "another program may have changed the file of a reclaimed handle; breaking its lease, and cancelling any delete-on-close");
+        }
+        // A node of an earlier release cannot decode the command. The shim breaks the lease in any case.
+        if self.opens.replica.timeouts().version() < ClusterVersion::V7 {
+            return Reply::Proceed;
         }
         if self.commit(Command::DoubtOpen { open }).await { Reply::Proceed } else { Reply::SelfFence }
     }
