@@ -272,7 +272,7 @@ impl Canaries {
 
     pub(super) fn register_metrics(&self, registry: &mut Registry) {
         let age = |pending: &Pending| ConstGauge::new(pending.age().as_secs_f64());
-        let help = "How long this node's current test commit has been pending.";
+        let help = "How long this node's current test commit has been pending";
         registry.register("canary_pending_seconds", help, age(&self.commit));
         let help = "Age of the oldest Raft log entry that this node has not yet synced to disk";
         registry.register("log_sync_pending_seconds", help, age(&self.store.sync_times.pending));
