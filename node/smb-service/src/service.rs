@@ -574,7 +574,8 @@ async fn serve_requests(
         let _pending = context.requests.begin();
         drop(in_storage.take());
         let is_tree_connect = matches!(request, Request::TreeConnect { .. });
-        let has_client = !matches!(request, Request::Rehearse { .. });
+        let has_client =
+            !matches!(request, Request::Rehearse { .. } | Request::CheckMark { is_rehearsal: true, .. });
         let decided = incarnation.decide(&request, connection);
         let reply = cluster::proposer::count_commits(&context.awaited_commits, decided).await?;
         if let (Some(Reply::Proceed), Request::StoreOpen { open, intent: shim_protocol::Intent::Grant, .. }) =

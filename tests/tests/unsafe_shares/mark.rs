@@ -152,11 +152,11 @@ async fn a_founder_with_an_empty_data_directory_serves_nothing(kind: FsKind) {
 }
 
 #[test(Samba, Ceph, Long)]
-async fn the_module_for_cephfs_obeys_the_mark() {
-    a_founder_with_an_empty_data_directory_serves_nothing(FsKind::CephfsModule).await;
+fn the_module_for_cephfs_obeys_the_mark() {
+    in_network(a_founder_with_an_empty_data_directory_serves_nothing(FsKind::CephfsModule));
 }
 
 #[test(Samba, Gluster, Long)]
-async fn the_module_for_glusterfs_obeys_the_mark() {
-    a_founder_with_an_empty_data_directory_serves_nothing(FsKind::GlusterfsModule).await;
+fn the_module_for_glusterfs_obeys_the_mark() {
+    in_network(a_founder_with_an_empty_data_directory_serves_nothing(FsKind::GlusterfsModule));
 }
