@@ -14,8 +14,8 @@ use super::{
 };
 use crate::predictions::Fate;
 use crate::smb_client::{
-    AccessMask, CreateAction, CreateOptions, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened,
-    OplockLevel,
+    AccessMask, Break, CreateAction, CreateOptions, CreateRequest, Lease, LeaseState, LockElement, NtStatus,
+    Opened, OplockLevel,
 };
 
 /// The byte-range lock that clients take, and the matching unlock request.
@@ -541,6 +541,16 @@ impl Handle {
         };
         let write_time = self.write_time.filter(|_| closed);
         KnownFile { presence, write_time, unsynced: self.changes.left(), ..self.file() }
+    }
+
+    /// Whether `notification` takes all caching from this open, and with it its durability.
+    pub(super) fn loses_caching(&self, notification: &Break) -> bool {
+        match *notification {
+            Break::Lease { key, new, .. } => {
+                new == LeaseState::NONE && self.open.response().lease.is_some_and(|lease| lease.key == key)
+            }
+            Break::Oplock { file_id, level } => level == OplockLevel::None && file_id == self.open.file_id(),
+        }
     }
 
     /// The expected state of the file if the state of the open is unknown.

@@ -163,6 +163,8 @@ pub(super) struct Account {
     pub(super) power_cuts: Vec<DurabilityMode>,
     /// How many files were saved with a mark for deletion that was cancelled in the end.
     pub(super) saved_files: u64,
+    /// How many opens came back in doubt after a power cut of the site.
+    pub(super) in_doubt: u64,
     /// How often SMB clients and local programs have added to a counter.
     pub(super) smb_counts: u64,
     pub(super) local_counts: u64,
@@ -306,6 +308,10 @@ impl Oracle {
             account.fault_at(held.0, held.1).or(account.injected.as_ref().filter(costs_quorum)).cloned()
         });
         changes.excuse(lost_at, fault)
+    }
+
+    pub(super) fn last_fault(&self) -> Option<Fault> {
+        self.count(|account| account.injected.as_ref().map(|injected| injected.fault))
     }
 
     /// Counts an open that is gone or has changed, and records the violation.

@@ -168,6 +168,7 @@ impl fmt::Display for Report {
             ("files saved after a mark for deletion", self.account.saved_files),
             ("counts under a lock, by SMB", self.account.smb_counts),
             ("counts under a lock, by a local program", self.account.local_counts),
+            ("back without their lease, in doubt", self.account.in_doubt),
             ("dirty opens refused", self.refused_as_dirty()),
             ("claimed again while held", account.claimed_again),
             ("files compared", account.files_checked),

@@ -19,17 +19,21 @@ use super::{
     files::{KnownFile, Presence},
     handle::{Claim, Handle, Kind},
     oracle::ViolationKind,
+    schedule::Fault,
     shared_state::{
         APPLICATIONS, Connected, Interrupted, Known, Phase, ReconnectingClient, SharedState, answer,
     },
 };
-use crate::smb_client::{CreateRequest, NtStatus, ShareAccess};
+use crate::smb_client::{Break, CreateRequest, NtStatus, ShareAccess};
 
 /// How many reclaims one application has in flight at a time.
 const PIPELINED: usize = 4;
 
 /// The longest pause between two actions once an application holds all its opens, in milliseconds.
 const PAUSE_MAX_MS: u64 = 60;
+
+/// How long after a reclaim its lease break may come.
+const BREAKS_WITHIN: Duration = Duration::from_millis(500);
 
 /// How many closed files an application keeps. Beyond this number, it deletes the oldest.
 const CLOSED_MAX: usize = 40;
@@ -79,6 +83,7 @@ impl Worker {
         while let Some(connected) = self.machine.connect(&shared).await {
             let number = self.machine.number;
             let work = async {
+                let mut breaks = connected.session.breaks();
                 let claims = self.applications.iter_mut().map(|app| app.claim_all(&shared, &connected));
                 if join_all(claims).await.iter().any(Result::is_err) {
                     return;
@@ -87,6 +92,17 @@ impl Worker {
                 let checks = self.applications.iter_mut().map(|app| app.check_all(&shared, &connected));
                 if join_all(checks).await.iter().any(Result::is_err) {
                     return;
+                }
+                // After any other fault, a busy writer must keep its lease, so its next reclaim has to
+                // succeed.
+                while shared.oracle.last_fault() == Some(Fault::SitePowerCut)
+                    && let Some(notification) = breaks.next(BREAKS_WITHIN).await
+                {
+                    for app in &mut self.applications {
+                        if app.close_in_doubt(&shared, &notification).await.is_err() {
+                            return;
+                        }
+                    }
                 }
                 shared.client_state(number, |state| state.settled = true);
                 loop {
@@ -204,6 +220,28 @@ impl Application {
             self.unanswered.pop();
         }
         self.closed.iter_mut().for_each(KnownFile::allow_for_power_cuts);
+        Ok(())
+    }
+
+    /// Closes the open whose lease `notification` breaks. No server could examine the files when the site
+    /// lost power, so an open that was being written comes back in doubt. Its bytes and its lock have been
+    /// verified, but it is no longer durable, and its file must not be deleted.
+    async fn close_in_doubt(
+        &mut self,
+        shared: &SharedState,
+        notification: &Break,
+    ) -> Result<(), Interrupted> {
+        let Some(index) = self.handles.iter().position(|it| it.loses_caching(notification)) else {
+            return Ok(());
+        };
+        shared.oracle.count(|account| account.in_doubt += 1);
+        match self.handles[index].close().await? {
+            Ok(()) => {
+                let handle = self.handles.swap_remove(index);
+                self.remember(&handle, KnownFile { presence: Presence::Must, ..handle.file_left(true) });
+            }
+            Err(what) => self.give_up(shared, index, ViolationKind::Lost, what),
+        }
         Ok(())
     }
 
