@@ -40,6 +40,8 @@ async fn handles_that_would_not_come_back_are_counted_named_and_accounted_for() 
     let plan = printed(&["nodes", "drain", "--dry-run", "1"]);
     assert!(plan.contains("disturbed") && plan.contains("plain") && !plan.contains("safe"), "{plan}");
 
+    // Either survivor may become the leader, which takes the count from the last report that it has seen.
+    cluster.wait_until("the count at the other survivor", 1, is_counted).await.unwrap();
     cluster.kill(0).unwrap();
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
     reclaim(&share, &safe).await.unwrap();

@@ -49,15 +49,13 @@ struct SmbPeer {
 /// servers. Never returns.
 pub(crate) async fn run(parts: Arc<Parts>) {
     let exchange = async {
-        let mut last_counts = BTreeMap::new();
         loop {
             crate::telemetry::learn_names(parts.raft.members().entries());
             parts.exchange_reports().await;
             parts.count_opens().await;
-            let as_of = parts.raft.read(|state| state.applied().map_or(0, |log_id| log_id.index));
             let verdict = parts.verdict();
             parts.pass_on_verdict(&verdict);
-            parts.note_never_durable(&verdict, as_of, &mut last_counts);
+            parts.note_never_durable(verdict.nodes.len());
             let is_calm = verdict.failure_tolerance > 0 && parts.raft.canaries.is_idle();
             sleep(if is_calm { IDLE_INTERVAL } else { INTERVAL }).await;
         }
@@ -86,6 +84,7 @@ impl Parts {
         });
         let mut reports = BTreeMap::from_iter(futures::future::join_all(asked).await.into_iter().flatten());
         reports.insert(here, self.report(Some(self.reports.facts_version(here))));
+        self.remember_never_durable(&reports);
         self.reports.replace(reports, asked_at).await;
         *exchanged_at = Some(Instant::now());
     }
@@ -246,7 +245,7 @@ impl Parts {
 
     /// Passes results from the nodes' reports to the local components that act on them: the manager of the
     /// public addresses, the takeover rehearsals and `clusterd`.
-    fn pass_on_verdict(&self, verdict: &Verdict) {
+    pub(super) fn pass_on_verdict(&self, verdict: &Verdict) {
         let here = self.raft.id().0;
         let Some(own) = verdict.nodes.iter().find(|node| node.node_id == here) else { return };
         let yields = self.reports.able_nodes.lock().update(&verdict.nodes, own, verdict.is_failing_over());
@@ -307,25 +306,37 @@ impl Parts {
         }
     }
 
-    /// Adds to each new failover how many files were open on its node without a replicated handle. Only the
-    /// node's last report says so. `last_counts` has these numbers, each with the log index as of which the
-    /// node still had its clients.
-    fn note_never_durable(&self, verdict: &Verdict, as_of: u64, last_counts: &mut BTreeMap<u64, (u64, u64)>) {
-        let newest = Vec::from_iter(self.raft.applied.history().failovers().take(verdict.nodes.len()));
+    /// Keeps the counts for [`Self::note_never_durable`]. Each exchange does so, because a failover must not
+    /// report fewer opens than the status has just shown.
+    fn remember_never_durable(&self, reports: &BTreeMap<NodeId, pb::NodeReport>) {
+        self.raft.read(|state| {
+            let as_of = state.applied().map_or(0, |log_id| log_id.index);
+            let serving =
+                reports.iter().filter(|(id, _)| state.is_service_up(**id) && !state.is_drained(**id));
+            let counts = serving.map(|(id, report)| (*id, (as_of, report.non_durable_count)));
+            self.reports.never_durable.lock().extend(counts);
+        });
+    }
+
+    /// Adds to each of the `newest` failovers how many files were open on its node without a replicated
+    /// handle. Only the node's last report says so.
+    fn note_never_durable(&self, newest: usize) {
+        let newest = Vec::from_iter(self.raft.applied.history().failovers().take(newest));
         for failover in newest.iter().filter(|it| it.job.is_none() && self.smbd.replica.is_leader()) {
-            let id = failover.died.unwrap_or_default().node_id;
-            if last_counts.get(&id).is_some_and(|(as_of, _)| *as_of < failover.id)
-                && let Some((_, opens @ 1..)) = last_counts.remove(&id)
+            let id = NodeId(failover.died.unwrap_or_default().node_id);
+            let mut counts = self.reports.never_durable.lock();
+            if counts.get(&id).is_some_and(|(as_of, _)| *as_of < failover.id)
+                && let Some((_, opens @ 1..)) = counts.remove(&id)
             {
                 let kind = ObservationKind::NeverDurable { opens };
                 let command =
                     Command::Observe(Observation { failover: failover.id, node: self.raft.id(), kind });
                 let raft = Arc::clone(&self.raft);
-                tasks::spawn("never-durable", async move { drop(raft.propose(command).await) });
+                tasks::spawn(
+                    "never-durable",
+                    async move { drop(raft.propose_until_answered(command).await) },
+                );
             }
-        }
-        for node in verdict.nodes.iter().filter(|node| node.up && node.drain.is_none()) {
-            last_counts.extend(node.report.as_ref().map(|it| (node.node_id, (as_of, it.non_durable_count))));
         }
     }
 }

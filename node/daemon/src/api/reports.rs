@@ -37,6 +37,9 @@ pub(crate) struct Reports {
     /// exchange.
     pub(super) exchanged_at: tokio::sync::Mutex<Option<Instant>>,
     pub(super) counted: Mutex<Counted>,
+    /// For each node, the last log index as of which it had its clients, and how many of their opens were not
+    /// replicated then.
+    pub(super) never_durable: Mutex<BTreeMap<NodeId, (u64, u64)>>,
     pub(super) able_nodes: Mutex<verdict::preference::AbleNodes>,
 }
 

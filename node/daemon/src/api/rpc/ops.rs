@@ -227,6 +227,8 @@ impl Ops for OpsService {
         }
         self.parts.count_opens_afresh().await;
         let verdict = if is_node { self.parts.verdict_without_accounts() } else { self.parts.verdict() };
+        // A failover right after this status must not act on an older verdict.
+        self.parts.pass_on_verdict(&verdict);
         let is_protected = verdict.is_protected();
         let summary = verdict.summary();
         let severity = verdict.severity();
