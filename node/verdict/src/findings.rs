@@ -150,7 +150,9 @@ fn sorted(mut all: Vec<Finding>) -> Vec<Finding> {
 pub(crate) fn without_consequences(all: Vec<Finding>) -> Vec<Finding> {
     let is_in_chain = |found: &Finding| Effect::of(found).refutes(CHAIN);
     let with_shares = |found: &Finding| (found.clone(), BTreeSet::from_iter(found.shares.iter().cloned()));
-    let causes = Vec::from_iter(all.iter().filter(|found| is_in_chain(found)).map(with_shares));
+    // A differing access rule may be harmless to the open handles, so it must not hide that it costs one.
+    let may_cause = |found: &&Finding| is_in_chain(found) && !Topic::Access.is_of(found);
+    let causes = Vec::from_iter(all.iter().filter(may_cause).map(with_shares));
     let is_consequence = |found: &Finding| {
         let is_doubt = [Topic::Unverified, Topic::Untried, Topic::Stopped].iter().any(|it| it.is_of(found));
         let causes_it = |(cause, shares): &&(Finding, BTreeSet<String>)| {
