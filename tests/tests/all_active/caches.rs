@@ -65,7 +65,9 @@ int dbwrap_parse_record(void *db, struct data key, void *parser, void *state) {
 #[test(EverySamba, Ctdb, Long)]
 async fn a_process_that_is_paused_before_it_fills_its_cache_respects_a_new_lock() {
     let preload = Preload::compile(PAUSE).unwrap();
-    for options in all_active().with_preload(&preload).plain_and_protected() {
+    // The kernel's lock would refuse the write whatever the cache says.
+    let options = all_active().with_share_option("posix locking", "no");
+    for options in options.with_preload(&preload).plain_and_protected() {
         let cluster = Cluster::start(options).await.unwrap();
         let open = async |node| {
             ConnectedClient::connect(&cluster, node).await.share.create(CreateRequest::new("file")).await

@@ -51,7 +51,10 @@ impl Scene {
     /// modes.
     pub(crate) async fn start_with(mode: Mode, options: ClusterOptions) -> Self {
         let options = match mode {
-            Mode::Plain => options.unprotected().single(),
+            // With kernel locks, plain Samba would refuse each locked handle, whatever the test has done.
+            Mode::Plain => ClusterOptions { smbd: options.smbd.clone().without_posix_locking(), ..options }
+                .unprotected()
+                .single(),
             Mode::Strict => options,
             Mode::Relaxed => options.with_share_option("holdfast:durability", "relaxed"),
         };
