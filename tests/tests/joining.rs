@@ -494,3 +494,24 @@ fn no_file_server_joins_before_the_cluster_has_the_users_of_the_first() {
     let _clusterd = ProcessGroup::spawn(first.command("clusterd")).unwrap();
     new.join(&token).unwrap();
 }
+
+#[test]
+fn init_and_join_say_what_a_slow_disk_costs() {
+    let syncs = |ms: u32| {
+        let hook = |name| format!("int {name}(int fd) {{ return usleep({ms} * 1000); }}\n");
+        Preload::compile(&["#include <unistd.h>\n".into(), hook("fsync"), hook("fdatasync")].concat())
+            .unwrap()
+    };
+    for (ms, is_slow) in [(0, false), (10, true)] {
+        let (library, mut first, second) = (syncs(ms), Host::new("first"), Host::new("second"));
+        let mut init = first.command(&format!("init --name first --address {}", first.address));
+        let printed = Host::result_of(init.envs([library.variable()])).unwrap();
+        assert_eq!(printed.contains("put data_dir on an SSD"), is_slow, "{printed}");
+
+        first.start();
+        let mut join = second.command(&format!("join --name second --address {}", second.address));
+        join.env("HOLDFAST_TOKEN", first.token("voter").to_string()).envs([library.variable()]);
+        let printed = Host::result_of(&mut join).unwrap();
+        assert_eq!(printed.contains("put data_dir on an SSD"), is_slow, "{printed}");
+    }
+}
