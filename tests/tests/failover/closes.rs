@@ -47,6 +47,30 @@ async fn close_without_a_commit(mut cluster: Cluster) {
     assert_eq!(opens_of(&cluster, with_node).await, 1, "the old open has given way");
 }
 
+/// An orphan with locks would cost the file's next open its oplock. The control is a CLOSE without locks.
+#[test(Samba, Long, Alone)]
+async fn a_close_that_releases_locks_waits_for_its_commit() {
+    let mut cluster = Cluster::start(pair().with_time_for_sidecars()).await.unwrap();
+    let (_, _session, share) = new_client(&cluster, 0).await;
+    let mut opens = Vec::new();
+    for name in ["control", "locked"] {
+        make_file(&cluster.site().share_dir().join(name), "");
+        opens.push(open_durable(&share, name).await);
+    }
+    opens[1].lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
+    cluster.wait_until_at_rest(0).await.unwrap();
+
+    end_others(&mut cluster).await;
+    opens[0].close().await.unwrap();
+    let mut close = std::pin::pin!(opens[1].close());
+    assert!(
+        timeout(Duration::from_millis(500), &mut close).await.is_err(),
+        "it is answered without a quorum"
+    );
+    restart_others(&mut cluster).await;
+    close.await.unwrap();
+}
+
 /// Moves the leadership away from node 0 and kills all other sidecars, so that node 0's requests cannot enter
 /// the log. The `smbd`s keep running.
 async fn end_others(cluster: &mut Cluster) {

@@ -613,10 +613,11 @@ impl Capture {
     /// or was purged. However, if the process that served the open has died, the client never closed the
     /// open. In that case, this function disconnects the open instead of closing it.
     ///
-    /// If the process that serves the open deletes the record, that process does not wait for the close to be
-    /// committed. If the node dies before the commit, the open remains as an orphan until it times out or
-    /// another client wants the file. If only the sidecar exits before the commit, the restarted sidecar
-    /// finds that the record is missing and closes the open ([`Self::record_is_missing`]).
+    /// If the process that serves the open deletes the record, and the open has no locks, that process does
+    /// not wait for the close to be committed. If the node dies before the commit, the open remains as an
+    /// orphan until it times out or another client wants the file. If only the sidecar exits before the
+    /// commit, the restarted sidecar finds that the record is missing and closes the open
+    /// ([`Self::record_is_missing`]).
     async fn open_deleted(&self, id: DurableFileId, connection: &mut SmbdConnection) -> Result<(), Refused> {
         let process = connection.pid();
         connection.claim.take_if(|claim| claim.open == id);
@@ -634,7 +635,9 @@ impl Capture {
         };
         let Some(file) = file else { return Ok(()) };
         let in_order = self.opens.lock_file(file).await;
-        if served_by != Some(process) {
+        // The locks of an orphan stay in Samba's records after a purge, and cost the next open its oplock.
+        let has_locks = |local: &LocalOpen| !local.description.byte_range_locks.is_empty();
+        if served_by != Some(process) || self.opens.index().get(id).is_some_and(has_locks) {
             return Ok(self.opens.close(id).await?);
         }
         let opens = Arc::clone(&self.opens);
