@@ -3,6 +3,8 @@
 //! Raft keeps the nodes of one cluster apart. It cannot stop a second cluster, or a majority that has missed
 //! `holdfast quorum force`. These have nothing in common with the rightful cluster but the storage.
 
+pub mod mounted;
+
 use std::ffi::CStr;
 use std::fmt;
 

@@ -6,8 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use cluster::net::pki::Authority;
-use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
-use shim_protocol::mark;
+use shim_protocol::mark::mounted;
 
 use super::founding;
 use crate::config::Config;
@@ -91,8 +90,8 @@ impl Before {
             }
             Self::File(content) if fs::read(path)? != *content => support::files::rewrite(path, content),
             Self::Root(before) if mark_of(path) != *before => match before {
-                Some(before) => Ok(setxattr(path, mark::ATTRIBUTE, before, XattrFlags::empty())?),
-                None => Ok(removexattr(path, mark::ATTRIBUTE)?),
+                Some(before) => mounted::write(path, before, false),
+                None => mounted::remove(path),
             },
             _ => Ok(()),
         }
@@ -100,8 +99,7 @@ impl Before {
 }
 
 pub(super) fn mark_of(root: &Path) -> Option<Vec<u8>> {
-    let mut value = [0; mark::LEN_MAX];
-    getxattr(root, mark::ATTRIBUTE, &mut value).ok().map(|len| value[..len].to_vec())
+    mounted::read(root).ok().flatten()
 }
 
 /// A data directory may be a file system of its own, whose `lost+found` does not count.
@@ -139,7 +137,7 @@ fn only_what_the_setup_has_made_is_removed() {
 fn the_mark_of_a_failed_founding_is_taken_back() {
     let dir = tempfile::tempdir().unwrap();
     let [unmarked, marked, missing] = ["unmarked", "marked", "missing"].map(|name| dir.path().join(name));
-    let set = |root: &Path, mark: &str| setxattr(root, mark::ATTRIBUTE, mark.as_bytes(), XattrFlags::empty());
+    let set = |root: &Path, mark: &str| mounted::write(root, mark.as_bytes(), false);
     [&unmarked, &marked].iter().for_each(|root| fs::create_dir(root).unwrap());
     set(&marked, "old").unwrap();
     let snapshot = Snapshot(Vec::new()).with_marks([unmarked.clone(), marked.clone(), missing]);

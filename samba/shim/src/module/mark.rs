@@ -2,9 +2,11 @@
 
 use std::ffi::{CStr, OsStr, c_int};
 use std::fs::File;
+use std::io;
 use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 
-use shim_protocol::mark::{ATTRIBUTE, LEN_MAX};
+use shim_protocol::mark::{ATTRIBUTE, LEN_MAX, mounted};
 use shim_protocol::{Reply, Request};
 
 use super::sync::{self, as_root};
@@ -12,7 +14,7 @@ use crate::abi::smbd::{self, Conn, Fsp};
 use crate::abi::{errno, vfs};
 use crate::connection;
 
-/// The errors of storage that has no extended attributes, or that does not let root read them.
+/// The errors of storage that cannot carry a mark, or that does not let root read it.
 const NO_MEANS: [c_int; 4] = [libc::EOPNOTSUPP, libc::ENOSYS, libc::EACCES, libc::EPERM];
 
 /// A mark is written and read again. Another cluster may have been faster, hence one more attempt.
@@ -91,7 +93,7 @@ fn negotiate(conn: Conn, root: Root, occasion: Occasion) -> Result<(), Refusal> 
                 break;
             }
             Some(Reply::WriteMark { mark }) => {
-                let written = root.write(&mark, if is_new { libc::XATTR_CREATE } else { 0 });
+                let written = root.write(&mark, is_new);
                 obstacle = written.err().filter(|error| *error != libc::EEXIST).unwrap_or(0);
             }
             Some(Reply::ForeignStorage { why }) => {
@@ -104,64 +106,74 @@ fn negotiate(conn: Conn, root: Root, occasion: Occasion) -> Result<(), Refusal> 
 }
 
 impl Root<'_> {
-    /// Returns the inode and the attribute. Fails with EROFS on a read-only mount, whose mark does not matter
+    /// Returns the inode and the mark. Fails with EROFS on a read-only mount, whose mark does not matter
     /// because this node can do no harm there.
     fn read(self) -> Result<(u64, Vec<u8>), c_int> {
-        let mut value = [0_u8; LEN_MAX];
-        let (name, buffer) = (ATTRIBUTE.as_ptr(), value.as_mut_ptr().cast());
-        // SAFETY: the names are C strings, the handle is open, the buffer has this length, and all-zero bytes
-        // are a valid `statx`.
-        let (inode, len) = unsafe {
-            match self {
-                Self::Mounted(path) => {
-                    // `statvfs` would tell too, but can wait for every server of a volume.
-                    if libc::access(path.as_ptr(), libc::W_OK) != 0 && errno() == libc::EROFS {
-                        return Err(libc::EROFS);
-                    }
-                    let mut stat: libc::statx = std::mem::zeroed();
-                    // This also makes an NFS client drop the attributes that it has cached.
-                    let (flags, wanted) = (libc::AT_STATX_FORCE_SYNC, libc::STATX_INO | libc::STATX_MODE);
-                    if libc::statx(libc::AT_FDCWD, path.as_ptr(), flags, wanted, &mut stat) != 0 {
-                        return Err(errno());
-                    }
-                    let len = libc::getxattr(path.as_ptr(), name, buffer, LEN_MAX);
-                    (stat.stx_ino, usize::try_from(len).map_err(|_| errno()))
-                }
-                Self::OfModule(fsp) => {
-                    let next = fsp.conn().top().next();
+        match self {
+            Self::Mounted(path) => {
+                let inode = inode_if_writable(path)?;
+                Ok((inode, mounted::read(as_path(path)).map_err(number)?.unwrap_or_default()))
+            }
+            Self::OfModule(fsp) => {
+                let (next, mut value) = (fsp.conn().top().next(), [0_u8; LEN_MAX]);
+                // SAFETY: the name is a C string, the handle is open, and the buffer has this length.
+                let len = unsafe {
                     if vfs::smb_vfs_call_fstat(next, fsp, fsp.name().stat_at().cast_mut().cast()) != 0 {
                         return Err(errno());
                     }
-                    let len = vfs::smb_vfs_call_fgetxattr(next, fsp, name, buffer, LEN_MAX);
-                    (fsp.name().stat().inode, usize::try_from(len).map_err(|_| errno()))
-                }
+                    let buffer = value.as_mut_ptr().cast();
+                    vfs::smb_vfs_call_fgetxattr(next, fsp, ATTRIBUTE.as_ptr(), buffer, LEN_MAX)
+                };
+                let len = match usize::try_from(len).map_err(|_| errno()) {
+                    Err(libc::ENODATA | libc::ERANGE) => 0,
+                    len => len?,
+                };
+                Ok((fsp.name().stat().inode, value.get(..len).unwrap_or_default().to_vec()))
             }
-        };
-        match len {
-            Ok(len) => Ok((inode, value.get(..len).unwrap_or_default().to_vec())),
-            Err(libc::ENODATA | libc::ERANGE) => Ok((inode, Vec::new())),
-            Err(error) => Err(error),
         }
     }
 
-    fn write(self, mark: &[u8], flags: c_int) -> Result<(), c_int> {
-        let (name, value) = (ATTRIBUTE.as_ptr(), mark.as_ptr().cast());
-        // SAFETY: the names are C strings, the handle is open, and the value has this length.
-        let result = unsafe {
-            match self {
-                Self::Mounted(path) => libc::setxattr(path.as_ptr(), name, value, mark.len(), flags),
-                Self::OfModule(fsp) => {
-                    vfs::smb_vfs_call_fsetxattr(fsp.conn().top().next(), fsp, name, value, mark.len(), flags)
-                }
+    fn write(self, mark: &[u8], is_first: bool) -> Result<(), c_int> {
+        match self {
+            Self::Mounted(path) => {
+                mounted::write(as_path(path), mark, is_first).map_err(number)?;
+                // A mark that is lost all the same is written again at the next check.
+                _ = File::open(as_path(path)).and_then(|root| root.sync_all());
+                Ok(())
             }
-        };
-        if result != 0 {
+            Self::OfModule(fsp) => {
+                let (next, flags) = (fsp.conn().top().next(), if is_first { libc::XATTR_CREATE } else { 0 });
+                let (name, value) = (ATTRIBUTE.as_ptr(), mark.as_ptr().cast());
+                // SAFETY: the name is a C string, the handle is open, and the value has this length.
+                let set = unsafe { vfs::smb_vfs_call_fsetxattr(next, fsp, name, value, mark.len(), flags) };
+                if set == 0 { Ok(()) } else { Err(errno()) }
+            }
+        }
+    }
+}
+
+fn inode_if_writable(path: &CStr) -> Result<u64, c_int> {
+    // SAFETY: the path is a C string, and all-zero bytes are a valid `statx`.
+    unsafe {
+        // `statvfs` would tell too, but can wait for every server of a volume.
+        if libc::access(path.as_ptr(), libc::W_OK) != 0 && errno() == libc::EROFS {
+            return Err(libc::EROFS);
+        }
+        let mut stat: libc::statx = std::mem::zeroed();
+        // This also makes an NFS client drop the attributes and names that it has cached.
+        let (flags, wanted) = (libc::AT_STATX_FORCE_SYNC, libc::STATX_INO | libc::STATX_MODE);
+        if libc::statx(libc::AT_FDCWD, path.as_ptr(), flags, wanted, &mut stat) != 0 {
             return Err(errno());
         }
-        // A mark that is lost all the same is written again at the next check.
-        if let Self::Mounted(path) = self {
-            _ = File::open(OsStr::from_bytes(path.to_bytes())).and_then(|root| root.sync_all());
-        }
-        Ok(())
+        Ok(stat.stx_ino)
     }
+}
+
+fn as_path(path: &CStr) -> &Path {
+    OsStr::from_bytes(path.to_bytes()).as_ref()
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "it is passed to `map_err`")]
+fn number(error: io::Error) -> c_int {
+    error.raw_os_error().unwrap_or(libc::EIO)
 }
