@@ -415,7 +415,7 @@ impl SambaConfig {
     #[must_use]
     pub fn section_of(&self, share: &ShareName) -> Option<&ShareSection> {
         let section = |name: &str| self.shares.iter().find(|section| section.name.as_str() == name);
-        let usershare = || self.usershare(share).and(self.usershares.as_ref()).map(|all| &all.template);
+        let usershare = || self.usershare(share).and(self.usershare_template());
         section(share.as_str()).or_else(usershare).or_else(|| section(HOMES))
     }
 
@@ -440,6 +440,12 @@ impl SambaConfig {
             let (protected, _) = located(false).find(|(_, other)| one.overlaps(other))?;
             Some(Overlap { unprotected, protected })
         })
+    }
+
+    /// Returns the options that all usershares have in common, or `None` if usershares are disabled.
+    #[must_use]
+    pub fn usershare_template(&self) -> Option<&ShareSection> {
+        self.usershares.as_ref().map(|usershares| &usershares.template)
     }
 
     /// Returns the options that all usershares have in common, or `None` if no usershare exists. This reads

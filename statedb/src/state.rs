@@ -250,6 +250,7 @@ impl State {
             Command::ChangeFenceTarget(change) => Ok(self.change_fence_target(change)),
             Command::ClientsWait { owner, wait } => Ok(self.set_clients_wait(*owner, *wait)),
             Command::FilesExamined { node, files } => Ok(self.files_examined(*node, files)),
+            Command::MissExaminations { node, except } => Ok(self.miss_examinations(*node, except)),
             Command::DoubtOpen { open } => Ok(self.doubt_open(*open)),
             Command::ExpireOpens => Ok(self.expire_opens()),
             Command::OrphanOpens { opens } => Ok(self.orphan_opens(opens)),

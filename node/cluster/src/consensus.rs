@@ -36,6 +36,9 @@ pub trait Consensus: Debug + Send + Sync {
     fn has_quorum(&self) -> bool;
     /// Whether this node or one of its reachable peers receives heartbeats from the sidecar of `node`.
     fn is_reachable(&self, node: NodeId) -> bool;
+    /// Whether the heartbeats of another node say that its SMB service runs. The replicated state can still
+    /// count a service as up that has ended.
+    fn runs_service(&self, node: NodeId) -> bool;
     /// See [`Liveness::time_since_outage`](crate::liveness::Liveness::time_since_outage).
     fn time_since_outage(&self) -> Duration;
     /// Whether enough nodes have disk space for new opens.
@@ -108,6 +111,10 @@ impl Consensus for RaftNode {
 
     fn is_reachable(&self, node: NodeId) -> bool {
         self.liveness().is_reachable_from_some_node(node)
+    }
+
+    fn runs_service(&self, node: NodeId) -> bool {
+        self.liveness().runs_service(node)
     }
 
     fn time_since_outage(&self) -> Duration {

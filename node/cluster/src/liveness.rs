@@ -498,6 +498,14 @@ impl Liveness {
         self.peers().into_iter().filter(|peer| peer.is_reachable).map(|peer| peer.node)
     }
 
+    /// Whether `peer` is heard, and its SMB service has a lease or waits for one.
+    pub(crate) fn runs_service(&self, peer: NodeId) -> bool {
+        let table = self.shared.table();
+        table.peers.get(&peer.0).is_some_and(|peer| {
+            table.hears(peer, LeaseInstant::now()) && (peer.state.has_service || peer.state.awaits_lease)
+        })
+    }
+
     /// Whether `peer` reaches a quorum without this node.
     pub(crate) fn has_quorum_without_this_node(&self, peer: NodeId) -> bool {
         let table = self.shared.table();

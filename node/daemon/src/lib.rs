@@ -348,7 +348,10 @@ async fn start_parts(
     );
     let smbd = service::Context {
         clusterd,
-        server_addresses: Arc::new(service::ServerAddresses::new(Arc::clone(&addresses))),
+        server_addresses: Arc::new(service::ServerAddresses::new(
+            Arc::clone(&addresses),
+            fixed_address(&config),
+        )),
         generation: raft.generation(),
         fences_storage: config.storage.as_ref().is_some_and(|storage| storage.kind.needs_fence()),
         orders_writes: config.storage.as_ref().is_some_and(|storage| storage.kind.orders_writes()),
@@ -642,6 +645,12 @@ fn transport(config: &Config) -> anyhow::Result<Transport> {
     let tls = Arc::new(tls);
     tls.follow_files().context("cannot start the thread that reads changed certificates")?;
     Ok(Transport::Tls(tls))
+}
+
+/// The address at which the other nodes reach this one, unless DFS leads clients there on purpose.
+fn fixed_address(config: &Config) -> Option<String> {
+    config.samba.as_ref().filter(|samba| samba.dfs.is_none())?;
+    Some(config.own_entry()?.address.clone())
 }
 
 /// Opens the listener of this node's port, and the HTTP listener if one is configured.

@@ -53,6 +53,10 @@ impl SmbServer for LocalSamba {
         self.service.get().is_some_and(|service| service.is_ending())
     }
 
+    fn is_outdated(&self) -> bool {
+        self.service.get().is_some_and(|service| service.is_outdated())
+    }
+
     fn end(&self, owner: Owner) {
         match self.service.get() {
             Some(service) => service.end(owner),

@@ -169,11 +169,14 @@ impl Context {
     /// Tells the cluster whether clients are waiting or reclaiming on this node, so that it can pause the
     /// timeouts of disconnected opens. Never returns.
     pub(crate) async fn report_waiting_clients(self) {
-        let node = self.replica.id();
+        let (node, mut has_waiter) = (self.replica.id(), false);
         loop {
             tokio::time::sleep(CLIENT_WAITS_AFTER / 4).await;
             let is_reclaiming = self.reclaimed_at.lock().is_some_and(|at| at.elapsed() < NEXT_RECLAIM_WITHIN);
-            let is_waiting = is_reclaiming || self.waiting_clients.age() >= CLIENT_WAITS_AFTER;
+            // A long wait begins anew with each request of its process.
+            let age = self.waiting_clients.age();
+            has_waiter = age >= CLIENT_WAITS_AFTER || (has_waiter && !age.is_zero());
+            let is_waiting = is_reclaiming || has_waiter;
             let command = self.replica.read(|state| {
                 let wait = is_waiting && state.disconnected_len() > 0;
                 let known = state

@@ -45,7 +45,7 @@ mod simulation;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-pub use self::opens::tree_connects::marks::other_cluster;
+pub use self::opens::tree_connects::marks::{REPLACES_OPTION, other_cluster};
 
 /// How long a client may wait for one step of a tree connect. The waits of several steps can add up. The
 /// value is below the shortest client timeout, which is 20 s in Samba's own tools. The cluster may take

@@ -35,7 +35,7 @@ use crate::lifecycle::drain::Drainer;
 use crate::lifecycle::incarnation::Incarnation;
 use crate::lifecycle::moves::{self, Mover};
 use crate::lifecycle::registrar::Registrar;
-use crate::lifecycle::{departed_addresses, server_addresses, storage};
+use crate::lifecycle::{departed_addresses, later_generation, server_addresses, storage};
 use crate::opens::orphans::databases::with_databases;
 use crate::opens::tree_connects::Journal;
 use crate::process::connection::{ConnectionError, Hello, SmbdConnection};
@@ -229,6 +229,11 @@ impl SmbService {
         tasks::spawn_until(stop, "server-addresses", server_addresses::run(registrar()));
         tasks::spawn_until(stop, "watch-smb-conf", Arc::clone(&smbd.shares).watch());
         tasks::spawn_lasting("watch-mounts", Arc::clone(&self.registrar.mounts).follow(stop.clone()));
+        tasks::spawn_until(stop, "later-generation", later_generation::run(registrar()));
+        let follower = registrar();
+        tasks::spawn_until(stop, "last-service", async move {
+            follower.last_service.follow(&follower.context.replica, &follower.mounts).await;
+        });
         let waiting = context.clone().report_waiting_clients();
         tasks::spawn_until(stop, "waiting-clients", waiting);
         let ending = registrar();
@@ -281,6 +286,12 @@ impl SmbService {
     pub fn clients_of(&self, share: &ShareName) -> BTreeSet<u32> {
         let running = self.registrar.running();
         running.map(|running| running.gate.tree_connects().processes_in(share)).unwrap_or_default()
+    }
+
+    /// Whether the mark on the storage shows that this cluster has missed a forced quorum.
+    pub fn is_outdated(&self) -> bool {
+        self.registrar.has_seen_later_generation.load(Ordering::Relaxed)
+            || self.registrar.running().is_some_and(|running| running.gate.marks.are_of_later_generation())
     }
 
     /// See `NodeReport.clients_at_fixed_addresses`.
@@ -434,13 +445,9 @@ impl SmbService {
     /// The `smb.conf` sections of the protected shares.
     pub fn protected_shares(&self) -> Vec<samba::config::ShareSection> {
         let shares = &self.registrar.smbd.shares;
-        shares
-            .config()
-            .shares
-            .iter()
-            .filter(|share| !shares.is_named_unprotected(&share.name))
-            .cloned()
-            .collect()
+        let config = shares.config();
+        let sections = config.shares.iter().chain(config.usershare_template());
+        sections.filter(|share| !shares.is_named_unprotected(&share.name)).cloned().collect()
     }
 
     /// For each section of `smb.conf` that has no fixed path, such as `[homes]`, the share root directories
@@ -573,7 +580,7 @@ async fn serve_requests(
         let started_at = Instant::now();
         let _pending = context.requests.begin();
         drop(in_storage.take());
-        let is_tree_connect = matches!(request, Request::TreeConnect { .. });
+        let waits_for_storage = matches!(request, Request::TreeConnect { .. } | Request::ReclaimWaits);
         let has_client =
             !matches!(request, Request::Rehearse { .. } | Request::CheckMark { is_rehearsal: true, .. });
         let decided = incarnation.decide(&request, connection);
@@ -584,9 +591,10 @@ async fn serve_requests(
             context.note_reclaim(crate::process::file_state::open_of(*open));
         }
         // Pause the timeouts of disconnected opens while this client waits for the storage. `smbd` accesses
-        // the storage after an accepted tree connect or claim, and its next request shows that it is done.
+        // the storage after an accepted tree connect or claim, and while a reclaim waits for its locks. Its
+        // next request shows that it is done.
         let goes_to_storage = match reply {
-            Some(Reply::Proceed) => is_tree_connect,
+            Some(Reply::Proceed) => waits_for_storage,
             Some(Reply::Claimed { known: Some(_), .. }) => true,
             _ => false,
         };

@@ -62,6 +62,10 @@ pub trait SmbServer: Debug + Send + Sync {
     /// Whether the main `smbd` process has exited, but its incarnation has not ended yet.
     fn is_ending(&self) -> bool;
 
+    /// Whether the storage belongs to a node that was forced to serve alone, and this cluster has missed
+    /// that.
+    fn is_outdated(&self) -> bool;
+
     /// Kills the processes of an incarnation.
     fn end(&self, owner: Owner);
 

@@ -54,8 +54,8 @@ pub struct Fencer<D> {
 
 impl<D: Fence> Fencer<D> {
     /// Whenever another node needs to be fenced, works with the rest of the cluster to fence it. Never
-    /// returns.
-    pub async fn fence_others(&self) {
+    /// returns. While `is_outdated`, this node fences nobody, because the silent node is the rightful one.
+    pub async fn fence_others(&self, is_outdated: impl Fn() -> bool + Sync) {
         let replica = &self.replica;
         let awaiting = |state: &State| {
             BTreeSet::from_iter(state.awaiting_fence().filter(|dead| dead.node != replica.id()))
@@ -64,7 +64,7 @@ impl<D: Fence> Fencer<D> {
         let mut fences = FuturesUnordered::new();
         loop {
             let now = replica.read(awaiting);
-            fences.extend(now.difference(&known).map(|dead| self.fence(*dead)));
+            fences.extend(now.difference(&known).map(|dead| self.fence(*dead, &is_outdated)));
             known = now;
             tokio::select! {
                 () = replica.changed(&known, awaiting) => {}
@@ -74,7 +74,7 @@ impl<D: Fence> Fencer<D> {
     }
 
     /// Works on the fence of one incarnation until it succeeds, is abandoned, or is no longer needed.
-    async fn fence(&self, Owner { node, incarnation }: Owner) {
+    async fn fence(&self, Owner { node, incarnation }: Owner, is_outdated: &(impl Fn() -> bool + Sync)) {
         let replica = &self.replica;
         let here = self.replica.id();
         let mut state = StorageState::Due;
@@ -110,7 +110,7 @@ impl<D: Fence> Fencer<D> {
             };
             let left = (self.fence_timeout(state) + watchdog.unwrap_or_default())
                 .saturating_sub(timeout_began_at.elapsed());
-            match &self.driver {
+            match self.driver.as_ref().filter(|_| !is_outdated()) {
                 _ if left.is_zero() => {
                     error!(node_id = %node, "the storage fence has failed; closing the handles of the node");
                     self.change(node, Some(&client), StorageChange::AbandonFence).await;

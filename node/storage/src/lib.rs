@@ -174,7 +174,7 @@ impl Storage {
         };
         tokio::join!(
             ask_others,
-            self.fencer.fence_others(),
+            self.fencer.fence_others(|| self.context.server.is_outdated()),
             self.follow_own_client(),
             self.follow_terms(),
             self.watch_mount_points(),

@@ -42,6 +42,7 @@ oneofs! {
             ChangeStorage = pb::ChangeStorage { after, change; node = node_id }
             ClientsWait = pb::ClientsWait { owner, wait }
             FilesExamined = pb::FilesExamined { files; node = node_id }
+            MissExaminations = pb::MissExaminations { except; node = node_id }
     }
     StorageChange = pb::change_storage::Change {
         empty: Release RequestFence AbandonFence Forget;

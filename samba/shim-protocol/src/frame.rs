@@ -367,11 +367,8 @@ pub enum Request {
         /// The open that the client has asked for.
         open: u32,
     },
-    /// Reports that a reclaim is still waiting for its byte-range locks in the kernel.
-    ReclaimWaits {
-        /// The open that this process has claimed.
-        open: u32,
-    },
+    /// Reports that a reclaim is waiting for its byte-range locks in the kernel. No open expires meanwhile.
+    ReclaimWaits,
     /// Reports that `smbd` has refused a CREATE, possibly because the record in `leases.tdb` has an outdated
     /// name for the file. The process holds no chain lock when it sends this request. The reply
     /// [`Reply::Retry`] means that the sidecar has updated the name.
@@ -794,7 +791,7 @@ messages!(Request {
     0x69 => EnterFile { tree_id, file },
     0x6A => EnterUnprotected { tree_id, share, directory, bypasses_kernel, file },
     0x6B => CheckMark { share, inode, found, replaced, errno, is_rehearsal },
-    0x6E => ReclaimWaits { open },
+    0x6E => ReclaimWaits,
     0x73 => Examined { found },
     0x74 => InDoubt { open },
 });

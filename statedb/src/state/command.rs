@@ -142,6 +142,15 @@ pub enum Command {
         /// What it has found.
         files: Vec<super::FileExamined>,
     },
+    /// Reports that no SMB service runs at the site of `node`, so that nobody has examined the files which
+    /// were being changed. The last report of each then counts as its first examination. Needs cluster
+    /// version 7.
+    MissExaminations {
+        /// The node whose service is about to register.
+        node: NodeId,
+        /// The shares whose files no other program could reach meanwhile.
+        except: Vec<ShareName>,
+    },
     /// Reports that a reclaim cannot tell whether another program has changed the file. Needs cluster
     /// version 7.
     DoubtOpen {
@@ -441,6 +450,9 @@ impl fmt::Display for Command {
             Self::ChangeFenceTarget(change) => write!(f, "fence-target {change}"),
             Self::ClientsWait { owner, wait } => write!(f, "clients-wait {owner} wait={wait}"),
             Self::FilesExamined { node, files } => write!(f, "files-examined {node} files={}", files.len()),
+            Self::MissExaminations { node, except } => {
+                write!(f, "miss-examinations {node} except={}", except.len())
+            }
             Self::DoubtOpen { open } => write!(f, "doubt-open open={open}"),
             Self::Remediate(remedy) => write!(f, "remediate {remedy}"),
             Self::Barrier => f.write_str("barrier"),

@@ -9,8 +9,8 @@
 //! file is never deleted for it. The same happens if nobody could examine the file.
 
 use crate::state::{
-    ClusterVersion, Durability, DurableFileId, FileExamined, FileKey, FileStamp, FileState, NodeId,
-    NodeState, Open, Outcome, State,
+    ClusterVersion, Durability, DurableFileId, FileExamined, FileKey, FileStamp, FileState, NodeId, Open,
+    Outcome, ShareName, State,
 };
 
 /// Which examination of a file is meant.
@@ -128,32 +128,33 @@ impl State {
         Outcome::Updated
     }
 
-    /// Call this before an SMB service of `node` registers. If its site has had none that could examine
-    /// files, any time may have passed. The last report of each file then counts as its first examination.
-    pub(super) fn note_missed_examinations(&mut self, node: NodeId) {
-        let has_service = self.others_at_site_of(node).any(|(_, other)| other.state == NodeState::Up);
-        if !self.examines_files() || has_service || self.is_service_up(node) {
-            return;
-        }
+    /// Applies [`Command::MissExaminations`](super::Command::MissExaminations). Services that still count as
+    /// up are as dead as the others, so their opens are included.
+    pub(super) fn miss_examinations(&mut self, node: NodeId, except: &[ShareName]) -> Outcome {
         let miss = |known: &mut FileState| known.take_examination(known.synced, Examination::First);
-        let left = self.opens().filter(|open| self.is_left_changing(open)).map(|open| &open.description);
-        let left = left.filter(|open| self.has_current_copy(node, &open.share));
-        self.edit_file_states(Vec::from_iter(left.map(|open| open.durable_file_id)), miss);
-        for file in Vec::from_iter(self.deletes.keys().copied()) {
+        let is_meant = |share: &ShareName| self.has_current_copy(node, share) && !except.contains(share);
+        let changing = self.opens().map(|open| &open.description).filter(|open| {
+            open.file_state.is_some_and(|known| known.is_unexamined())
+                && open.durability != Durability::Persistent
+                && is_meant(&open.share)
+        });
+        let opens = Vec::from_iter(changing.map(|open| open.durable_file_id));
+        let deletions = self.deletes.iter().filter(|(_, pending)| is_meant(&pending.share));
+        for file in Vec::from_iter(deletions.map(|(file, _)| *file)) {
             self.edit_deleted_file(node, file, miss);
         }
+        self.edit_file_states(opens, miss);
+        Outcome::Updated
     }
 
     /// Records that the reclaim of an open has found its file in doubt. That also holds for the file's opens
-    /// that have yet to be reclaimed. The open is stale until its client has given up read caching.
+    /// that have yet to be reclaimed, and for each later reclaim, in case the client misses the break.
     pub(super) fn doubt_open(&mut self, id: DurableFileId) -> Outcome {
         let Some(open) = self.opens.get(id) else { return Outcome::Updated };
         let waiting = self.opens_of_same_file(&open.description).filter(|other| !self.has_process(other));
         let doubted = Vec::from_iter(waiting.map(|other| other.description.durable_file_id).chain([id]));
         let (file, holder) = (open.description.file, open.holder());
-        let caches_reads = open.description.oplock.caching().has_read_caching();
         self.edit_file_states(doubted, |known| known.is_in_doubt = true);
-        self.edit_file_states(vec![id], |known| known.is_stale |= caches_reads);
         if let Some(holder) = holder {
             self.edit_deleted_file(holder.node, file, |known| known.is_in_doubt = true);
         }

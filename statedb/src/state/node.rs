@@ -191,7 +191,6 @@ impl State {
             return Err(Rejection::PlacementRefused(why.into()));
         }
         let registered_at = self.registration_index();
-        self.note_missed_examinations(id);
         let registered = match self.nodes.get(&id) {
             None if self.nodes.len() >= NODES_MAX => {
                 return Err(Rejection::TooManyNodes { limit: NODES_MAX as u64 });

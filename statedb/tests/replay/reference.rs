@@ -82,6 +82,7 @@ impl Reference {
             | Command::ChangeFenceTarget(_)
             | Command::ClientsWait { .. }
             | Command::FilesExamined { .. }
+            | Command::MissExaminations { .. }
             | Command::DoubtOpen { .. }
             | Command::Remediate(_)
             | Command::ReportHook(_)

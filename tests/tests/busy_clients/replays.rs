@@ -46,6 +46,7 @@ async fn a_replay_never_gets_a_file_that_somebody_else_has_made() {
             "by a rename",
             "by another user",
             "by a writer",
+            "by a program that has yet to write",
             r"replaced\by a rename of the directory",
         ] {
             let request = CreateRequest {
@@ -76,11 +77,13 @@ async fn a_replay_never_gets_a_file_that_somebody_else_has_made() {
         for (name, uid, contents) in [
             ("by another user", user + 1, &b""[..]),
             ("by a writer", user, NEW),
+            ("by a program that has yet to write", user, b""),
             ("replaced/by a rename of the directory", user, b""),
         ] {
             make_file(&scene.path(name), contents);
             chown(scene.path(name), Some(uid), None).unwrap();
         }
+        let _writer = fs::File::create(scene.path("by a program that has yet to write")).unwrap();
 
         for (client, request) in attempts {
             let replayed =

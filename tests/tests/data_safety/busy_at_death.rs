@@ -165,6 +165,51 @@ async fn a_rewrite_after_the_crash_of_one_process_costs_the_lease_and_is_never_d
     assert_job_keeps_its_data(&scene, &touched.each_ref()).await;
 }
 
+/// The new `smbd` registers while the cluster still counts the dead ones as up. The controls are the files at
+/// rest. Plain Samba has no handles after such an outage.
+#[test(Samba, Long)]
+async fn a_rewrite_while_all_nodes_are_down_costs_the_lease_and_is_never_deleted() {
+    let syncs = controlled_syncs(Duration::ZERO);
+    let mut scene = Scene::start_with(Mode::Strict, separate().with_preload(&syncs)).await;
+    let client = scene.client().await;
+    let touched = open_all(&client, "touched").await;
+    let at_rest = open_all(&client, "at rest").await;
+    scene.come_to_rest().await;
+    let holds = begin_changes(&scene, &touched.each_ref()).await;
+
+    scene.cluster.kill_all().unwrap();
+    holds.iter().for_each(|hold| fs::remove_file(hold).unwrap());
+    rewrite(&scene, &touched.each_ref());
+    (1..scene.cluster.len()).for_each(|node| scene.cluster.start_sidecar(node).unwrap());
+    scene.cluster.start_smbd(1).await.unwrap();
+    scene.node = 1;
+
+    scene.cluster.wait_for_failover(1, |failover| failover.waiting > 0).await.unwrap();
+    let client = scene.again(&client).await;
+    assert_distrusted(&scene, &client, &touched).await;
+    assert_undisturbed(&scene, &client, &at_rest).await;
+    assert_job_keeps_its_data(&scene, &touched.each_ref()).await;
+}
+
+/// After a rename without a response, a client may try the wrong name first. Samba notices that only when it
+/// has reopened the file.
+#[test(EverySamba, Long)]
+async fn a_handle_in_doubt_survives_a_reclaim_under_a_wrong_name() {
+    let syncs = controlled_syncs(Duration::ZERO);
+    let scene = Scene::start_with(Mode::Strict, pair().with_preload(&syncs)).await;
+    let client = scene.client().await;
+    let open = client.open("file").await;
+    open.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
+    let holds = begin_changes(&scene, &[&open]).await;
+    scene.smbd().kill_child(client.tree.session().client_address()).await.unwrap();
+    holds.iter().for_each(|hold| fs::remove_file(hold).unwrap());
+    let client = scene.again(&client).await;
+    rewrite(&scene, &[&open]);
+
+    assert_eq!(client.reclaim_as(&open, "other").await.err(), Some(NtStatus::INVALID_PARAMETER));
+    assert_distrusted(&scene, &client, &[open]).await;
+}
+
 /// The rewrite looks like a backup, which only sets the access time.
 #[test(Samba, Long)]
 async fn a_rewrite_that_restores_the_write_time_leaves_no_stale_cache() {

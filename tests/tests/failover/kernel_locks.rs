@@ -119,6 +119,32 @@ async fn a_paused_process_gives_its_locks_to_the_node_that_has_taken_over() {
     assert_eq!(local.held_at(0), Held::Not);
 }
 
+/// The local program stands for a dead machine, whose locks an NFS server keeps for a while. The client
+/// cannot ask for its other handle meanwhile. The control is a client that really stays away.
+#[test(Samba, Long)]
+async fn no_handle_expires_while_a_reclaim_waits_for_its_locks() {
+    let mut cluster = Cluster::start(all_active()).await.unwrap();
+    let local = new_counter(&cluster, Owner::Description);
+    let mut user = ConnectedClient::connect(&cluster, 0).await;
+    let locked = user.open(FILE).await;
+    locked.lock(&LOCK).await.unwrap();
+    let brief = |name| CreateRequest::durable_v2_with_lease(name).durable_v2_for(Duration::from_secs(3));
+    let other = user.share.create(brief("other")).await.unwrap();
+    let _control = user.share.create(brief("control")).await.unwrap();
+
+    cluster.kill(0).unwrap();
+    wait::until!(local.try_lock(COUNTER), "the dead node's lock");
+    cluster.wait_for_failover(1, |failover| failover.waiting == 3).await.unwrap();
+    user.reconnect(&cluster, 1).await;
+    let release = async {
+        wait::let_pass("the other handle's timeout", Duration::from_secs(4)).await;
+        local.unlock(COUNTER);
+    };
+    tokio::join!(user.reclaim(&locked), release);
+    user.reclaim(&other).await;
+    cluster.wait_for_failover(1, |it| (it.reclaimed, it.expired) == (2, 1)).await.unwrap();
+}
+
 /// Each file was written just before the death. The local program takes its range before the declaration.
 #[test(EverySamba, Long)]
 async fn a_handle_is_refused_if_a_local_program_has_or_has_used_its_range() {

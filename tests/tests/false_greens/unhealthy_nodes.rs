@@ -69,18 +69,35 @@ fn a_share_on_an_unknown_file_system_is_reported_as_unfenced() {
 /// and for `path = %H`.
 #[test(Samba, Networks, Fuse, Long)]
 fn an_unknown_file_system_below_the_root_of_one_user_is_reported_as_unfenced() {
-    in_network(async {
+    an_unknown_file_system_is_reported(|links, root, user| {
+        std::os::unix::fs::symlink(root, links.join(user)).unwrap();
+        format!("[user]\npath = {}/%U\nread only = no\n", links.display())
+    });
+}
+
+#[test(Samba, Networks, Long)]
+fn an_unknown_file_system_in_a_usershare_is_reported_as_unfenced() {
+    an_unknown_file_system_is_reported(|usershares, root, _| {
+        set_mode(usershares, 0o1755);
+        let options = "comment=\nusershare_acl=S-1-1-0:F\nguest_ok=n\nsharename=user";
+        fs::write(usershares.join("user"), format!("#VERSION 2\npath={}\n{options}\n", root.display()))
+            .unwrap();
+        let others = "usershare max shares = 1\nusershare owner only = no";
+        format!("[global]\nusershare path = {}\n{others}\n", usershares.display())
+    });
+}
+
+/// `share` gets an empty directory, a root and the user. It returns lines that offer the root as `user`.
+fn an_unknown_file_system_is_reported(share: fn(&Path, &Path, &str) -> String) {
+    in_network(async move {
         let mut site = Site::start(separate()).await;
         let cluster = &site.cluster.0;
         let links = make_dir(&cluster.site().dir().join("links"));
         let root = make_dir(&cluster.site().dir().join("root"));
         let point = make_dir(&root.join("mounted"));
-        std::os::unix::fs::symlink(&root, links.join(cluster.credentials().user)).unwrap();
+        let lines = share(&links, &root, &cluster.credentials().user);
         for node in 0..cluster.len() {
-            cluster
-                .smbd(node)
-                .configure(&format!("[user]\npath = {}/%U\nread only = no\n", links.display()))
-                .unwrap();
+            cluster.smbd(node).configure(&lines).unwrap();
         }
         let mount = FAULTS[0].replace("-t fuse", "-t fuse.other").replace("$SHARE", point.to_str().unwrap());
         site.sh(1, &mount);

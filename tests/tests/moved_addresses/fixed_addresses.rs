@@ -65,6 +65,23 @@ fn a_handle_at_a_fixed_address_is_not_counted_as_protected_and_its_loss_is_repor
     });
 }
 
+/// The test adds the address, as keepalived would. The control is the client of that address.
+#[test(Samba, Networks, Long)]
+fn a_handle_at_a_fixed_address_is_not_protected_if_another_program_moves_the_addresses() {
+    on_machines(3, async |machines| {
+        let options = ClusterOptions { smbd: at_all_addresses(), ..pair().on(machines) };
+        let mut cluster = Cluster::start(options).await.unwrap();
+        machines[0].add_address(Machine::free_address());
+        let _follower = at_public_address(&cluster).await;
+        cluster.wait_until("the control", 2, |it| it.is_protected && counts(it) == (1, 1)).await.unwrap();
+
+        let (_client, _session, share) = new_client(&cluster, 0).await;
+        let _stays = open_durable(&share, "stays").await;
+        let status = cluster.wait_until("one of two", 2, |it| counts(it) == (1, 2)).await.unwrap();
+        assert!(!status.is_protected && warns_of(&status, "1 handle would be lost with"), "{status:?}");
+    });
+}
+
 #[test(Samba, Networks, Long)]
 fn a_client_at_the_standby_does_not_take_an_idle_share_from_the_public_address() {
     on_machines(3, async |machines| {

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use harness::cluster_fs::FsKind;
 use node::node_file::{Initial, NodeFile};
-use shim_protocol::mark::{ATTRIBUTE, LEN_MAX, Mark};
+use shim_protocol::mark::{ATTRIBUTE, Mark, mounted};
 
 use super::{configure_all, enter};
 use crate::prelude::*;
@@ -13,9 +13,7 @@ use crate::real_storage::Logged;
 const TAKEN: &str = "taken";
 
 fn mark_of(root: &Path) -> Option<Mark> {
-    let mut value = [0; LEN_MAX];
-    let len = rustix::fs::getxattr(root, ATTRIBUTE, &mut value).ok()?;
-    Mark::parse(&value[..len])
+    Mark::parse(&mounted::read(root).unwrap()?)
 }
 
 fn section(share: &str, root: &Path) -> String {
@@ -90,41 +88,88 @@ async fn a_majority_that_has_missed_a_forced_quorum_serves_nothing() {
     wait::until!(enter(&cluster, 1, SHARE).await, "the share at the node that has returned");
 }
 
+/// The control is the same majority before the forced node has marked the storage.
+#[test(Samba, Root, Long)]
+async fn a_majority_that_has_missed_a_forced_quorum_fences_nobody() {
+    for is_forced in [false, true] {
+        let mut cluster =
+            Cluster::start(ClusterOptions { fence_agent: true, ..pair().with_wires() }).await.unwrap();
+        make_file(&cluster.site().share_dir().join("file"), "");
+        enter(&cluster, 0, SHARE).await.unwrap().disconnect().await.unwrap();
+        cluster.kill_all().unwrap();
+        cluster.cut_off(0);
+        if is_forced {
+            cluster.start_sidecar(0).unwrap();
+            cluster.wait_until("the sidecar", 0, |_| true).await.unwrap();
+            cluster.run(0, &["quorum", "force", "--others-are-off"]).await.unwrap();
+            cluster.start_smbd(0).await.unwrap();
+            enter(&cluster, 0, SHARE).await.unwrap();
+        }
+
+        (1..3).for_each(|node| cluster.start_sidecar(node).unwrap());
+        let fence = timeout(Duration::from_secs(30), cluster.wait_for_log(1, "fencing a dead node")).await;
+        assert_eq!(fence.is_ok(), !is_forced);
+    }
+}
+
+fn smbclient(cluster: &Cluster, share: &str, commands: &str) -> String {
+    let Credentials { user, password, .. } = cluster.credentials();
+    let mut smbclient = Command::new(cluster.site().tools().program("smbclient").unwrap());
+    smbclient.args([&cluster.smbd(0).share_called(share), "-p", &cluster.smb_address(0).port().to_string()]);
+    smbclient.args(["-U", &format!("{user}%{password}"), "-s"]).arg(cluster.smbd(0).config_file());
+    String::from_utf8(smbclient.args(["-c", commands]).output().unwrap().stdout).unwrap()
+}
+
 /// The control is an attribute of a user, which clients see and change.
 #[test(EverySamba, Smbclient, VfsModules, Long)]
 async fn a_client_neither_sees_nor_changes_the_mark() {
     let options = separate().single().with_share_option("vfs objects", "streams_xattr");
     let cluster = Cluster::start(options).await.unwrap();
-    let (root, Credentials { user, password, .. }) = (cluster.site().share_dir(), cluster.credentials());
+    let root = cluster.site().share_dir();
     let name = ATTRIBUTE.to_str().unwrap().strip_prefix("user.").unwrap();
     enter(&cluster, 0, SHARE).await.unwrap();
     let mark = mark_of(&root).unwrap();
 
-    let mut smbclient = Command::new(cluster.site().tools().program("smbclient").unwrap());
-    smbclient.args([&cluster.share(0), "-p", &cluster.smb_address(0).port().to_string()]);
-    smbclient.args(["-U", &format!("{user}%{password}"), "-s"]).arg(cluster.smbd(0).config_file());
     let commands = format!(r"setea \ colour red; setea \ {name} x; setea \ {name}; geteas \; allinfo \; ls");
-    let printed = String::from_utf8(smbclient.args(["-c", &commands]).output().unwrap().stdout).unwrap();
+    let printed = smbclient(&cluster, SHARE, &commands);
 
     assert!(printed.contains("colour") && printed.matches("ACCESS_DENIED").count() == 2, "{printed}");
     assert!(!printed.to_lowercase().contains("holdfast"), "{printed}");
     assert_eq!(mark_of(&root), Some(mark));
 }
 
-#[test(Samba, Mounts, Long)]
-async fn storage_without_extended_attributes_is_served_with_a_note() {
-    let mut cluster = start_cluster().await;
-    let root = cluster.site().share_dir();
+#[test(EverySamba, Smbclient, Mounts, Long)]
+async fn storage_without_extended_attributes_has_a_mark_that_no_client_sees() {
+    // Other versions of Samba run in a mount namespace, which sees no later mount.
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().to_owned();
     assert!(Command::new("mount").args(["-t", "ramfs", "none"]).arg(&root).status().unwrap().success());
     let _mounted = Mounted::over(root.clone());
     set_mode(&root, 0o777);
+    let first = Cluster::start(separate().single()).await.unwrap();
+    let mut second = Cluster::start(separate().single()).await.unwrap();
+    configure_all(&first, &section(TAKEN, &root));
+    let share = wait::until!(enter(&first, 0, TAKEN).await, "the share");
+    share.create(alone("control")).await.unwrap().close().await.unwrap();
+    let mark = mark_of(&root).unwrap();
 
-    open_durable(&enter(&cluster, 0, SHARE).await.unwrap(), "file").await;
+    let printed = smbclient(&first, TAKEN, "ls");
+    assert!(printed.contains("control") && !printed.contains("holdfast"), "{printed}");
+    smbclient(&first, TAKEN, &format!("del {}; del *", mounted::LINK));
+    assert_eq!((mark_of(&root), root.join("control").exists()), (Some(mark), false));
 
-    let has_note = |status: &StatusResponse| {
-        status.is_protected && status.findings.iter().any(|found| found.text.contains("cannot be marked"))
-    };
-    cluster.wait_until("the note", 0, has_note).await.unwrap();
+    configure_all(&second, &section(TAKEN, &root));
+    assert_refused(enter(&second, 0, TAKEN).await, NtStatus::SHARE_UNAVAILABLE);
+    configure_all(&second, &format!("[global]\nholdfast:replaces = {:016x}\n", mark.cluster));
+    wait::until!(enter(&second, 0, TAKEN).await, "the replaced mark");
+    assert_ne!(mark_of(&root).unwrap().cluster, mark.cluster);
+
+    fs::remove_file(root.join(mounted::LINK)).unwrap();
+    make_file(&root.join(mounted::LINK), "the name is taken");
+    second.restart_smbd(0).await.unwrap();
+    let has_note =
+        |status: &StatusResponse| status.findings.iter().any(|it| it.text.contains("cannot be marked"));
+    second.wait_until("the note", 0, has_note).await.unwrap();
 }
 
 /// A VFS module reaches the storage without any mount. The node forgets its cluster, and founds another.

@@ -2,6 +2,9 @@
 //!
 //! A client reconnects to the address that it has used before. If that is no public address, it is gone with
 //! this machine, and the client never asks another node for its handles.
+//!
+//! If keepalived, Pacemaker or CTDB moves the addresses, we do not know them. But the address at which the
+//! other nodes reach this one cannot move, so its clients are lost while a second address is beside it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,7 +18,11 @@ use tokio::sync::Notify;
 #[derive(Debug, Default)]
 pub struct ServerAddresses {
     public: Option<Arc<ClusterAddresses>>,
-    /// The processes that have tree connects. Empty if there is no public address.
+    /// The address at which the other nodes reach this one. `None` if DFS leads the clients to the nodes.
+    pub(crate) own: Option<String>,
+    /// The IP address of `own`, while this machine has a second one in that subnet.
+    pub(crate) beside_second: Mutex<Option<IpAddr>>,
+    /// The processes that have tree connects. Empty if no address is known to move.
     pub(crate) of_processes: Mutex<BTreeMap<u32, Examined>>,
     /// Notified when a client has entered a share.
     pub(crate) entries: Notify,
@@ -32,10 +39,10 @@ pub(crate) struct Examined {
 }
 
 impl ServerAddresses {
-    /// For a node whose public addresses are in `public`.
+    /// For a node whose public addresses are in `public`, and whose address in the cluster is `own`.
     #[must_use]
-    pub fn new(public: Arc<ClusterAddresses>) -> Self {
-        Self { public: Some(public), ..Self::default() }
+    pub fn new(public: Arc<ClusterAddresses>, own: Option<String>) -> Self {
+        Self { public: Some(public), own, ..Self::default() }
     }
 
     /// The public addresses that Holdfast moves to this node and away from it.
@@ -43,12 +50,14 @@ impl ServerAddresses {
         self.public.as_ref().map(|public| public.moved_here()).unwrap_or_default()
     }
 
-    /// The processes whose client uses a fixed address, although there are public ones.
+    /// The processes whose client uses a fixed address, although there are addresses that move.
     pub(crate) fn processes_at_fixed_addresses(&self) -> Vec<u32> {
         let public = self.public();
         let is_public = |address: &IpAddr| public.iter().any(|entry| entry.address == *address);
-        let follows = |examined: &Examined| {
-            public.is_empty() || examined.addresses.as_ref().is_some_and(|all| all.iter().all(is_public))
+        let own = *self.beside_second.lock();
+        let follows = |Examined { addresses, .. }: &Examined| match public.is_empty() {
+            true => own.zip(addresses.as_ref()).is_none_or(|(own, all)| !all.contains(&own)),
+            false => addresses.as_ref().is_some_and(|all| all.iter().all(is_public)),
         };
         let of_processes = self.of_processes.lock();
         of_processes.iter().filter(|(_, examined)| !follows(examined)).map(|(process, _)| *process).collect()

@@ -126,7 +126,8 @@ impl Incarnation {
                 self.capture.reclaim_is_refused(open_of(open), tree_id, refusal, connection).await?;
             }
             Request::OpenNotFound { open } => self.capture.report_late_reclaim(open_of(open)),
-            Request::ReclaimWaits { open } => self.opens.keep_other_opens(open_of(open)),
+            // The caller stops the timeouts until the next request.
+            Request::ReclaimWaits => {}
             Request::LeaseRefused { ref lease, file, ref path } => {
                 let path = String::from_utf8_lossy(path).into_owned();
                 return stale_leases::remove_if_renamed(&self.opens, lease, file_of(file), path).await;

@@ -10,6 +10,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use cluster::proposer::Proposer;
@@ -30,6 +31,7 @@ use super::incarnation::Incarnation;
 use crate::context::Context;
 use crate::installation::{Records, SmbdSetup, VERSION_ADVICE};
 use crate::key_filter::KeyFilter;
+use crate::lifecycle::missed_examinations::LastService;
 use crate::opens::capture::Capture;
 use crate::opens::capture::degrade::forget_unprotected;
 use crate::opens::coordination::Coordination;
@@ -91,6 +93,9 @@ pub(crate) struct Registrar {
     pub(crate) crashed_processes: Arc<CrashedProcesses>,
     pub(crate) coordination: Arc<dyn Coordination>,
     pub(crate) mounts: Arc<MountTable>,
+    pub(crate) last_service: LastService,
+    /// Whether the sidecar itself has found the mark of a later generation on a share.
+    pub(crate) has_seen_later_generation: AtomicBool,
     reconciled: Reconciled,
     found: watch::Receiver<Option<FoundOpens>>,
     phase: watch::Sender<Phase>,
@@ -132,6 +137,8 @@ impl Registrar {
             key_filter,
             crashed_processes,
             mounts: Arc::new(mounts),
+            last_service: LastService::default(),
+            has_seen_later_generation: AtomicBool::default(),
             reconciled,
             found: reconciler.found(),
             phase: watch::Sender::new(Phase::Unregistered),
@@ -440,6 +447,10 @@ impl Registrar {
         let instance = Instance(hello.instance);
         let main_process = hello.main_process;
         self.context.survey.set(Topic::Library, without_hooks(&hello.unbound_hooks).into());
+        if !reattaches {
+            let config = self.smbd.shares.config();
+            self.last_service.report_gap(&self.context.replica, &self.mounts, &config.shares).await;
+        }
         let Some(proposer) = self.context.replica.register(instance, self.smbd.topology.arbiter()).await
         else {
             self.remember_ended(instance);

@@ -7,7 +7,6 @@
 mod claims_ahead;
 mod file_locks;
 mod index;
-mod waiting_client;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

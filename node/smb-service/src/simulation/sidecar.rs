@@ -103,7 +103,7 @@ impl Sidecar {
         tokio::spawn(reconciler.run(never()));
         tokio::spawn(Arc::clone(&registrar).end_unclaimed_lease());
         tokio::spawn(Drainer::new(Arc::clone(&registrar), addresses, Arc::default()).run(never()));
-        tokio::spawn(async move { fencer.fence_others().await });
+        tokio::spawn(async move { fencer.fence_others(|| false).await });
         Self { runtime, log, registrar }
     }
 
@@ -217,6 +217,12 @@ impl Consensus for Log {
 
     fn is_reachable(&self, node: NodeId) -> bool {
         world(|world| world.machine(node.0).heard_at_ms + 10 * TICK_MS > world.now_ms)
+    }
+
+    fn runs_service(&self, node: NodeId) -> bool {
+        let mut is_up = false;
+        self.with_state(&mut |state| is_up = state.is_service_up(node));
+        is_up && self.is_reachable(node)
     }
 
     fn has_space_for_opens(&self) -> bool {

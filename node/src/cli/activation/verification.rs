@@ -5,12 +5,15 @@ use std::net::IpAddr;
 
 use anyhow::{Context, bail, ensure};
 use daemon::config::Config;
-use samba::config::SambaConfig as SmbConf;
+use proto::pb::ops::v1::NodeStatus;
+use samba::config::{SambaConfig as SmbConf, ShareSection};
 use samba::identity::Tools;
 use samba::running::{self, RunningSmbd};
+use smb_service::REPLACES_OPTION;
 use smb_service::checks::rehearsal::listeners_of;
 use smb_service::config::SambaConfig;
 use smb_service::process::unprotected::Flaw;
+use support::health_warning::Topic;
 
 use super::own_status;
 
@@ -77,5 +80,19 @@ pub(super) async fn require_service(
         own.up || own.drain.is_some() || samba::version::installed(&samba.smbd, None).is_err(),
         "smbd has not reached the sidecar"
     );
+    require_own_marks(own, &conf)
+}
+
+/// Fails until `smbd` has tried its shares, and while one has the mark of another cluster. Only `smbd` can
+/// read a mark behind a VFS module, so the checks before the setup have seen only those on mounts.
+fn require_own_marks(own: NodeStatus, conf: &SmbConf) -> anyhow::Result<()> {
+    if !own.up || own.drain.is_some() || !conf.shares.iter().any(ShareSection::bypasses_kernel) {
+        return Ok(());
+    }
+    let report = own.report.unwrap_or_default();
+    if let Some(refusal) = report.findings.iter().find(|found| found.text.contains(REPLACES_OPTION)) {
+        bail!("{}", refusal.text);
+    }
+    ensure!(report.proofs.iter().any(|it| it.check == Topic::Share.id()), "smbd has not tried its shares");
     Ok(())
 }

@@ -54,7 +54,7 @@ impl Record {
         let replace =
             move || files::replace(&path, text.as_bytes(), 0o600).inspect_err(|_| _ = fs::remove_file(&path));
         if let Err(error) = os::run_blocking(replace).await {
-            warn!(file = %self.path.display(), %error, "cannot record the result of a fence's check");
+            warn!(file = %self.path.display(), %error, "cannot record the result of a fence's check, so the fence counts only if it finds its target on; check the disk of the data directory");
         }
     }
 }

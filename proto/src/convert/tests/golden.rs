@@ -323,6 +323,10 @@ pub(super) fn commands() -> Named<Command> {
                 files: vec![statedb::FileExamined { file: FILE, stamp: FILE_STATE.synced, is_final: true }],
             },
         ),
+        (
+            "miss-examinations",
+            Command::MissExaminations { node: NodeId(2), except: vec![statedb::ShareName::new("data")] },
+        ),
         ("doubt-open", Command::DoubtOpen { open: OPEN }),
         ("storage-attach", change_storage(StorageChange::Attach { host: "files2".into() })),
         ("storage-release", change_storage(StorageChange::Release)),

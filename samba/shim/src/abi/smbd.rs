@@ -653,6 +653,17 @@ impl<'a> Fsp<'a> {
         }
     }
 
+    /// Whether the file is on a mount of NFS.
+    pub(crate) fn is_on_nfs(self) -> bool {
+        self.kernel_descriptor().is_some_and(|descriptor| {
+            // SAFETY: all-zero bytes are a valid `statfs`, and the descriptor is open.
+            unsafe {
+                let mut found: libc::statfs = std::mem::zeroed();
+                libc::fstatfs(descriptor, &mut found) == 0 && found.f_type == libc::NFS_SUPER_MAGIC
+            }
+        })
+    }
+
     /// Whether the file is accessed through FUSE, the CephFS kernel client, or a user-space storage library
     /// such as libcephfs.
     pub(crate) fn is_remote(self) -> bool {

@@ -29,6 +29,8 @@ pub(crate) enum Problem {
     WriteTimeLost,
     /// A reclaimed handle cannot get its byte-range locks in the kernel.
     RangeTaken,
+    /// The sidecar's list of public addresses cannot be read.
+    NoAddresses,
 }
 
 static LOGGED: AtomicU32 = AtomicU32::new(0);
@@ -62,6 +64,10 @@ impl Problem {
             Self::RangeTaken => {
                 c"holdfast: a reclaim is refused, because the kernel does not grant the locks of its handle; \
                   another program or NFS client may have taken them"
+            }
+            Self::NoAddresses => {
+                c"holdfast: cannot read the sidecar's list of public addresses, so smbd does not listen at them; \
+                  start the sidecar, and then restart smbd"
             }
             Self::SyncFailed => {
                 c"holdfast: a sync of a file has failed, and its durable handles cannot be reclaimed any more; \

@@ -16,6 +16,7 @@ use std::{fs, mem, ptr, thread};
 
 use libc::{sockaddr, sockaddr_in, sockaddr_in6, sockaddr_storage, socklen_t};
 
+use crate::abi::syslog::Problem;
 use crate::abi::{interfaces, keeping_errno, version};
 use crate::self_fence::instance::{self, Process};
 
@@ -59,7 +60,8 @@ fn read_list(process: &Process) -> Vec<IpAddr> {
     while !file.exists() && began_at.elapsed() < LIST_TIMEOUT {
         thread::sleep(POLL_INTERVAL);
     }
-    fs::read_to_string(file).unwrap_or_default().lines().filter_map(|line| line.parse().ok()).collect()
+    let list = fs::read_to_string(file).inspect_err(|_| Problem::NoAddresses.log_once());
+    list.unwrap_or_default().lines().filter_map(|line| line.parse().ok()).collect()
 }
 
 /// Counts Samba's interfaces, and the added addresses if `smbd` is about to listen.

@@ -37,7 +37,7 @@ const WAIT_MAX_ON_NFS: Duration = Duration::from_secs(100);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often a waiting process has the timeouts of its client's other opens restarted.
+/// How often a waiting process tells the sidecar so, which would otherwise take it for hung.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(15);
 
 thread_local! {
@@ -87,7 +87,7 @@ pub(super) fn take(fsp: Fsp, open: u32, known: &FileState) -> Result<(), Refusal
             if is_held_by_local_program(fsp, range) {
                 return Err(not_locked());
             }
-            waiting.get_or_insert_with(|| Waiting::begin(fsp, open)).pause()?;
+            waiting.get_or_insert_with(|| Waiting::begin(fsp)).pause()?;
         }
     }
     waiting.map_or(Ok(()), |waiting| waiting.check_file())?;
@@ -131,21 +131,20 @@ fn is_held_by_local_program(fsp: Fsp, range: Range) -> bool {
 /// A wait for ranges. Until it is dropped, it asks the handle's previous process to end ([`successor`]).
 struct Waiting<'a> {
     fsp: Fsp<'a>,
-    open: u32,
     /// The file when the wait began.
     stamp: Option<shim_protocol::FileStamp>,
     until: Instant,
-    reminded_at: Instant,
+    reminded_at: Option<Instant>,
 }
 
 impl<'a> Waiting<'a> {
-    fn begin(fsp: Fsp<'a>, open: u32) -> Self {
+    fn begin(fsp: Fsp<'a>) -> Self {
         let now = Instant::now();
         let since = WAITS_SINCE.get().unwrap_or(now);
         WAITS_SINCE.set(Some(since));
-        let until = since + if is_on_nfs(fsp) { WAIT_MAX_ON_NFS } else { WAIT_MAX };
+        let until = since + if fsp.is_on_nfs() { WAIT_MAX_ON_NFS } else { WAIT_MAX };
         let stamp = stamp::on_storage(fsp).map(|found| found.stamp);
-        let waiting = Self { fsp, open, stamp, until, reminded_at: now };
+        let waiting = Self { fsp, stamp, until, reminded_at: None };
         // A shared lock needs a descriptor that can read.
         let _ = waiting.signal(libc::F_RDLCK) || waiting.signal(libc::F_WRLCK);
         waiting
@@ -162,9 +161,9 @@ impl<'a> Waiting<'a> {
         if Instant::now() >= self.until {
             return Err(not_locked());
         }
-        if self.reminded_at.elapsed() >= REMINDER_INTERVAL {
-            self.reminded_at = Instant::now();
-            connection::ask(&Request::ReclaimWaits { open: self.open });
+        if self.reminded_at.is_none_or(|at| at.elapsed() >= REMINDER_INTERVAL) {
+            self.reminded_at = Some(Instant::now());
+            connection::ask(&Request::ReclaimWaits);
         }
         std::thread::sleep(RETRY_INTERVAL);
         self.check_file()
@@ -181,16 +180,6 @@ impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         self.signal(libc::F_UNLCK);
     }
-}
-
-fn is_on_nfs(fsp: Fsp) -> bool {
-    fsp.kernel_descriptor().is_some_and(|descriptor| {
-        // SAFETY: all-zero bytes are a valid `statfs`, and the descriptor is open.
-        unsafe {
-            let mut found: libc::statfs = std::mem::zeroed();
-            libc::fstatfs(descriptor, &mut found) == 0 && found.f_type == libc::NFS_SUPER_MAGIC
-        }
-    })
 }
 
 /// Disconnects and frees a handle that Samba has reopened, and leaves its open without a file, as Samba does

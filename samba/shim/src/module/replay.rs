@@ -17,14 +17,17 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::ffi::CStr;
+use std::fs::File;
 use std::mem::ManuallyDrop;
+use std::os::fd::AsRawFd;
 
 use shim_protocol::page::key_hash;
 use shim_protocol::{Create, Reply, Request};
 
 use super::wanted::Wanted;
 use super::{deletion, reclaim, stale_leases, stamp, sync, tree_connect};
-use crate::abi::smbd::{Conn, Name};
+use crate::abi::errno;
+use crate::abi::smbd::{Conn, Fsp, Name};
 use crate::abi::tevent::Frame;
 use crate::abi::vfs::{self, Handle};
 use crate::{connection, self_fence};
@@ -100,6 +103,7 @@ fn unlink_if_unused(handle: Handle, wanted: &Wanted) -> Option<()> {
     let stat = guard.name().stat();
     let is_unlinked = guard.file_id() == file
         && (stat.size, stat.nlink, stat.mode & libc::S_IFMT) == (0, 1, libc::S_IFREG)
+        && !has_local_writer(guard)
         // SAFETY: the directory and the name exist.
         && unsafe { vfs::smb_vfs_call_unlinkat(handle.next(), directory, last, 0) } == 0;
     // A crashed process leaves its lease behind, and Samba would refuse that lease for another file.
@@ -109,6 +113,25 @@ fn unlink_if_unused(handle: Handle, wanted: &Wanted) -> Option<()> {
     let _ = sync::as_root(|| deletion::close(guard));
     // SAFETY: Samba has not begun to open the file.
     is_unlinked.then(|| unsafe { wanted.name.forget_file() })
+}
+
+/// Whether a program on this machine has the file open for writing. The kernel then refuses a read lease. A
+/// network file system refuses it for other reasons too, so it is not asked.
+fn has_local_writer(fsp: Fsp) -> bool {
+    /// From asm-generic/fcntl.h.
+    const F_SETSIG: libc::c_int = 10;
+    let descriptor = fsp.kernel_descriptor().filter(|_| !fsp.is_remote() && !fsp.is_on_nfs());
+    sync::as_root(|| {
+        let Some(file) = descriptor.and_then(|it| File::open(format!("/proc/self/fd/{it}")).ok()) else {
+            return false;
+        };
+        // SAFETY: the descriptor is open. The lease ends with it, and SIGURG, unlike SIGIO, is ignored.
+        unsafe {
+            libc::fcntl(file.as_raw_fd(), F_SETSIG, libc::SIGURG) == 0
+                && libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_RDLCK) != 0
+                && errno() == libc::EAGAIN
+        }
+    })
 }
 
 /// Called before a request that is not announced makes a name. The parts of its path are relative to the

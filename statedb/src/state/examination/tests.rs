@@ -113,13 +113,20 @@ fn a_file_is_at_rest_after_the_fence_and_in_doubt_if_it_has_changed_before() {
 
 #[test]
 fn if_no_server_could_examine_a_file_it_must_be_as_it_was_reported() {
-    for (found, is_in_doubt) in [(1, false), (2, true)] {
-        let mut server = busy(ClusterVersion::V7);
-        die(&mut server);
-        fence(&mut server);
-        register_survivor(&mut server);
-        examine(&mut server, found, true);
-        assert_eq!(known(&server).is_in_doubt, is_in_doubt);
+    let share = description(1).share;
+    for (found, except, is_in_doubt) in [(1, vec![], false), (2, vec![], true), (2, vec![share], false)] {
+        for is_declared in [true, false] {
+            let mut server = busy(ClusterVersion::V7);
+            if is_declared {
+                die(&mut server);
+            }
+            server.apply(&Command::MissExaminations { node: SURVIVOR, except: except.clone() });
+            register_survivor(&mut server);
+            die(&mut server);
+            fence(&mut server);
+            examine(&mut server, found, true);
+            assert_eq!(known(&server).is_in_doubt, is_in_doubt, "{found}, {except:?}, {is_declared}");
+        }
     }
 }
 
@@ -135,10 +142,12 @@ fn an_announced_change_ends_what_an_examination_has_found() {
 }
 
 #[test]
-fn an_open_in_doubt_does_not_survive_while_its_client_caches_reads() {
+fn an_open_in_doubt_is_still_in_doubt_if_its_client_has_missed_the_break() {
     let mut server = busy(ClusterVersion::V7);
     server.apply(&Command::DoubtOpen { open: OPEN });
-    assert_eq!(server.ask(Request::Disconnect(OPEN)), Outcome::Closed);
+    server.ask(Request::Disconnect(OPEN));
+    examine(&mut server, 1, true);
+    assert_eq!((known(&server).loss(), known(&server).is_in_doubt), (None, true));
 }
 
 #[test]

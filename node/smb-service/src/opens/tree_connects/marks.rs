@@ -11,6 +11,9 @@ use shim_protocol::mark::{Claim, Mark};
 use statedb::ShareName;
 use support::health_warning::Topic;
 
+/// Each text about a mark that keeps this cluster out names this option of `smb.conf`.
+pub const REPLACES_OPTION: &str = "holdfast:replaces";
+
 const GUIDE: &str = "docs/operating/mark.md";
 
 /// What the rehearsals of one incarnation have found. A client's root may be its own, and its user may be
@@ -50,7 +53,7 @@ impl Marks {
             }
             Claim::LaterGeneration(found) => {
                 let why = format!(
-                    "the mark on share {share} shows that node {} was forced to serve alone, and this node has missed that: let it reach that node; if that node is gone for good, add \"holdfast:replaces = {}\" to [global] in smb.conf; see {GUIDE}",
+                    "the mark on share {share} shows that node {} was forced to serve alone, and this node has missed that: let it reach that node; if that node is gone for good, add \"{REPLACES_OPTION} = {}\" to [global] in smb.conf; see {GUIDE}",
                     found.generation.1,
                     found.name_for(own.cluster)
                 );
@@ -82,6 +85,11 @@ impl Marks {
         })
     }
 
+    /// Whether a rehearsal has found the mark of a later generation.
+    pub(crate) fn are_of_later_generation(&self) -> bool {
+        self.0.lock().values().any(|trouble| matches!(trouble, Trouble::Outdated(_)))
+    }
+
     /// Returns the findings that the failed rehearsals do not give. Forgets the shares that are gone.
     pub(crate) fn findings(&self, exists: impl Fn(&ShareName) -> bool) -> Vec<Finding> {
         let mut troubles = self.0.lock();
@@ -107,7 +115,7 @@ impl Marks {
 pub fn other_cluster(share: &ShareName, found: Mark) -> String {
     let id = found.cluster;
     format!(
-        "share {share} has the mark of another cluster, {id:016x}: if that one is gone for good, add \"holdfast:replaces = {id:016x}\" to [global] in smb.conf; see {GUIDE}"
+        "share {share} has the mark of another cluster, {id:016x}: if that one is gone for good, add \"{REPLACES_OPTION} = {id:016x}\" to [global] in smb.conf; see {GUIDE}"
     )
 }
 
@@ -138,6 +146,7 @@ mod tests {
         ] {
             assert_matches!(judge(&data, found, is_rehearsal), Reply::ForeignStorage { .. });
             assert_eq!([&data, &home].map(|share| marks.refusal(share).is_some()), closes);
+            assert_eq!(marks.are_of_later_generation(), closes[1]);
             assert_eq!(judge(&home, own, false) != Reply::Proceed, closes[1]);
         }
         assert_eq!(judge(&data, own, true), Reply::Proceed);
