@@ -64,6 +64,10 @@ pub struct Orphan<'a> {
     pub disconnected_at: SystemTime,
 }
 
+/// The access rights to a file's contents: `FILE_READ_DATA`, `FILE_WRITE_DATA`, `FILE_APPEND_DATA` and
+/// `FILE_EXECUTE`.
+const CONTENT: u32 = 0x27;
+
 /// A non-durable open. smbd closes it when its client's connection ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NonDurableOpen {
@@ -221,10 +225,6 @@ impl LocalDatabases {
     ///
     /// [`PlaceError::Store`] if a database cannot be read, [`PlaceError::Record`] if a record is damaged.
     pub fn non_durable_opens(&mut self) -> Result<Vec<NonDurableOpen>, PlaceError> {
-        /// The access rights to a file's contents: `FILE_READ_DATA`, `FILE_WRITE_DATA`, `FILE_APPEND_DATA`
-        /// and `FILE_EXECUTE`.
-        const CONTENT: u32 = 0x27;
-
         let opens = self.opens()?.into_iter().filter(|open| !open.durable);
         let users: HashMap<_, _> =
             opens.map(|open| ((open.server_id, open.open_time.to_unix_micros()), open.open_owner)).collect();
@@ -250,6 +250,25 @@ impl LocalDatabases {
             }
         }
         Ok(found)
+    }
+
+    /// Whether a living process has an open of `file` that another open could conflict with.
+    ///
+    /// # Errors
+    ///
+    /// [`PlaceError::Store`] if a database cannot be read, [`PlaceError::Record`] if the record is damaged.
+    pub fn is_open(&mut self, file: FileKey) -> Result<bool, PlaceError> {
+        const DELETE: u32 = 0x1_0000;
+
+        let value = self.store.fetch(Table::Locking, &file_key(file))?.unwrap_or_default();
+        let record = LockingRecord::decode(self.layout, &value)?;
+        let entries = record.share_modes().into_iter().flat_map(|modes| &modes.entries);
+        for entry in entries.filter(|entry| entry.access_mask.0 & (CONTENT | DELETE) != 0) {
+            if self.store.is_alive(entry.server_id)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Calls `attempt`, and retries if it fails because another process has locked or changed a file's

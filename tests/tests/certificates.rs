@@ -179,12 +179,7 @@ async fn a_node_speaks_only_for_itself(cluster: &Cluster) {
         let newest_version = ClusterVersion::NEWEST.0;
         let envelope = raft::Envelope { cluster, from, to: 1, newest_version, ..raft::Envelope::default() };
         client
-            .settled(raft::SettledRequest {
-                envelope: Some(envelope),
-                durable_file_id: 1,
-                applied: 0,
-                writers: Vec::new(),
-            })
+            .settled(raft::SettledRequest { envelope: Some(envelope), durable_file_id: 1, ..<_>::default() })
             .await
     };
     ask(2).await.expect("its own id");

@@ -42,7 +42,7 @@ use smb_service::history::History;
 use smb_service::lease_page::ShimPage;
 use smb_service::process::processes::Processes;
 use smb_service::service::{self, SmbService};
-use statedb::{ClusterVersion, DurableFileId, NodeId, Owner};
+use statedb::{ClusterVersion, DurableFileId, FileKey, NodeId, Owner};
 use steering::dfs;
 use steering::public_addresses::{self, ClusterAddresses, KnownAddresses, OwnAddresses};
 use storage::Storage;
@@ -590,6 +590,14 @@ impl PeerRequestHandler for Parts {
     async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
         let Some(service) = self.smb_service.get() else { return false };
         service.is_settled(open, applied).await
+    }
+
+    async fn is_unused(&self, file: FileKey) -> bool {
+        match self.smb_service.get() {
+            Some(service) => service.is_unused(file).await,
+            // A server that uses gRPC reports its opens to the cluster.
+            None => self.config.samba.is_none(),
+        }
     }
 
     fn are_writers_settled(&self, writers: &[u32]) -> bool {

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use proto::pb::ops::v1::ShareReport;
 use samba::databases::{LocalDatabases, NonDurableOpen, PlaceError};
 use shim_protocol::{PageWriter, Reply, Request, TdbError};
-use statedb::{Directory, DurableFileId, NodeState, Owner, ShareName};
+use statedb::{Directory, DurableFileId, FileKey, NodeState, Owner, ShareName};
 use steering::public_addresses::OwnAddresses;
 use support::error_chain::chain;
 use support::health_warning::HealthWarning;
@@ -415,6 +415,18 @@ impl SmbService {
     /// false if any of them is exiting and may still have a write in flight.
     pub fn are_writers_settled(&self, writers: &[u32]) -> bool {
         self.registrar.running().is_some_and(|smbd| smbd.are_writers_settled(writers))
+    }
+
+    /// Answers a peer that is about to open a file with several names. Returns false if a client has the file
+    /// open here, or if that is unknown. In a Samba cluster, the peer's `smbd` sees such an open by itself.
+    pub async fn is_unused(&self, file: FileKey) -> bool {
+        let Registrar { smbd, context, key_filter, .. } = &*self.registrar;
+        if smbd.shares.config().shares_opens() {
+            return true;
+        }
+        let is_open =
+            with_databases(smbd, &context.replica, key_filter, move |databases| databases.is_open(file));
+        matches!(is_open.await, Some(Ok(false)))
     }
 
     /// Waits, with a timeout, until every CLOSE that `smbd` has acknowledged to a client is committed.

@@ -141,8 +141,7 @@ async fn messages_from_strangers_are_refused_with_the_reason() {
     let node = Lonely::start().await;
     let mut peer = node.peer().await;
     let sound = envelope();
-    let settled =
-        |envelope| pb::SettledRequest { envelope, durable_file_id: 1, applied: 0, writers: Vec::new() };
+    let settled = |envelope| pb::SettledRequest { envelope, durable_file_id: 1, ..<_>::default() };
 
     // A node of release 0.3.0 is refused before its later generation can make this node discard its state.
     let generation = Some(pb::Generation { forced_at_ms: 1, forced_node: 2 });

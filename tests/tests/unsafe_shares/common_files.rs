@@ -32,6 +32,12 @@ async fn a_file_with_a_name_in_each_share_is_granted_by_one_node() {
     fs::hard_link(ours.join("later"), theirs.join("later")).unwrap();
     assert_refused(second.create(alone("later")).await, NtStatus::SHARE_UNAVAILABLE);
 
+    let not_durable = first.create(alone("not durable")).await.unwrap();
+    fs::hard_link(ours.join("not durable"), theirs.join("not durable")).unwrap();
+    assert_refused(second.create(alone("not durable")).await, NtStatus::SHARE_UNAVAILABLE);
+    not_durable.close().await.unwrap();
+    second.create(alone("not durable")).await.unwrap().close().await.unwrap();
+
     held.close().await.unwrap();
     let durable = open_durable(&first, "file").await;
     cluster.kill(0).unwrap();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use proto::pb::ops::v1::{NodeReport, NonDurableOpens};
 use proto::pb::raft::v1 as pb;
-use statedb::{DurableFileId, NodeId};
+use statedb::{DurableFileId, FileKey, NodeId};
 use tonic::{Code, Status};
 
 use super::network::{self, Peers};
@@ -61,6 +61,9 @@ pub trait PeerRequests: Send + Sync {
     /// Asks `peer` about the `smbd` processes in `writers`. Returns false if one of them was killed and its
     /// writes may still reach the storage. Also returns false if there is no response within `timeout`.
     async fn are_writers_settled_at(&self, peer: NodeId, writers: Vec<u32>, timeout: Duration) -> bool;
+
+    /// Whether `peer` confirms within `timeout` that none of its clients has `file` open.
+    async fn is_unused_at(&self, peer: NodeId, file: FileKey, timeout: Duration) -> bool;
 
     /// Tells a peer which clients are connected to the SMB service of this node.
     /// Returns whether the peer has the list.
@@ -202,6 +205,11 @@ impl PeerRequests for PeerClient {
         self.confirms(peer, pb::SettledRequest { writers, ..Default::default() }, timeout).await
     }
 
+    async fn is_unused_at(&self, peer: NodeId, file: FileKey, timeout: Duration) -> bool {
+        self.confirms(peer, pb::SettledRequest { file: Some(file.into()), ..Default::default() }, timeout)
+            .await
+    }
+
     async fn list_clients_to(&self, peer: NodeId, clients: Vec<pb::ConnectedClients>) -> bool {
         let Some(mut peer) = self.peers.bulk(peer.0) else { return false };
         let request = pb::ListClientsRequest { envelope: Some(peer.envelope), clients };
@@ -235,6 +243,10 @@ impl PeerRequests for SilentPeers {
     }
 
     async fn are_writers_settled_at(&self, _: NodeId, _: Vec<u32>, _: Duration) -> bool {
+        false
+    }
+
+    async fn is_unused_at(&self, _: NodeId, _: FileKey, _: Duration) -> bool {
         false
     }
 

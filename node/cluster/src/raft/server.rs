@@ -9,7 +9,7 @@ use proto::convert::required;
 use proto::pb::ops::v1::{ChangeNodesResponse, NodeReport};
 use proto::pb::raft::v1 as pb;
 use proto::pb::raft::v1::raft_server::{Raft, RaftServer};
-use statedb::{DurableFileId, NodeId};
+use statedb::{DurableFileId, FileKey, NodeId};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::RaftNode;
@@ -30,6 +30,9 @@ pub trait PeerRequestHandler: Send + Sync + 'static {
     /// Returns false if one of these `smbd` processes was killed and its writes may still reach the storage.
     /// See `SettledRequest.writers`.
     fn are_writers_settled(&self, writers: &[u32]) -> bool;
+
+    /// Whether no client of this node has `file` open. See `SettledRequest.file`.
+    fn is_unused(&self, file: FileKey) -> impl Future<Output = bool> + Send;
 
     /// This node's status report.
     fn report(&self, request: pb::ReportRequest) -> impl Future<Output = NodeReport> + Send;
@@ -68,6 +71,10 @@ impl PeerRequestHandler for NoPeerRequests {
 
     async fn is_settled(&self, _: DurableFileId, _: u64) -> bool {
         false
+    }
+
+    async fn is_unused(&self, _: FileKey) -> bool {
+        true
     }
 
     fn are_writers_settled(&self, _: &[u32]) -> bool {
@@ -153,9 +160,10 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
     async fn settled(&self, request: Request<pb::SettledRequest>) -> RpcResult<pb::SettledResponse> {
         let (_, request) = self.admit(request, |message| message.envelope)?;
         let open = DurableFileId(request.durable_file_id);
-        let is_settled = match request.writers.as_slice() {
-            [] => self.handler.is_settled(open, request.applied).await,
-            writers => self.handler.are_writers_settled(writers),
+        let is_settled = match (request.file, request.writers.as_slice()) {
+            (Some(file), _) => self.handler.is_unused(file.try_into().map_err(invalid)?).await,
+            (None, []) => self.handler.is_settled(open, request.applied).await,
+            (None, writers) => self.handler.are_writers_settled(writers),
         };
         Ok(Response::new(pb::SettledResponse { is_settled }))
     }

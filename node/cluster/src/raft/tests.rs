@@ -835,12 +835,7 @@ async fn a_peer_with_a_wrong_cluster_id_or_address_is_refused() {
         (pb::Envelope { to: 9, ..good }, "is an id used twice"),
     ] {
         let mut client = peer.client.clone();
-        let request = pb::SettledRequest {
-            envelope: Some(envelope),
-            durable_file_id: 61,
-            applied: 0,
-            writers: Vec::new(),
-        };
+        let request = pb::SettledRequest { envelope: Some(envelope), durable_file_id: 61, ..<_>::default() };
         let status = client.settled(request).await.expect_err("it is refused");
         assert_eq!(status.code(), Code::FailedPrecondition);
         assert!(status.message().contains(why), "{status}");

@@ -5,9 +5,11 @@
 //! use such a file are kept together, and not all shares of a file system.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use samba::config::ShareSection;
-use statedb::{Directory, FileKey, ShareName, State};
+use statedb::{ClusterVersion, Directory, FileKey, Owner, ShareName, State};
+use tokio::time::{Instant, sleep};
 
 use super::{Gate, Root};
 
@@ -15,6 +17,9 @@ use super::{Gate, Root};
 /// the state, at the price of keeping some unrelated shares together.
 const EXACT_MAX: usize = 256;
 const GROUPS: u64 = 256;
+
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The root of a protected share, as `smbd` has resolved it.
 #[derive(Clone, Debug)]
@@ -34,6 +39,44 @@ pub(super) fn directory_for(file: FileKey, known: &BTreeSet<Directory>) -> Direc
 }
 
 impl Gate {
+    /// Returns another node that has `file` open, or that cannot deny it. Such a node has not recorded the
+    /// file if that had only one name when it was opened there.
+    pub(super) async fn other_user_of(&self, file: FileKey) -> Option<Owner> {
+        // A CLOSE is committed after its response, and a dead node is declared down late.
+        let deadline = Instant::now() + self.replica.timeouts().now().declaration_within();
+        loop {
+            let other = self.look_for_other_user(file).await;
+            if other.is_none() || Instant::now() >= deadline {
+                return other;
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn look_for_other_user(&self, file: FileKey) -> Option<Owner> {
+        let here = self.proposer.owner();
+        let (durable, servers) = self.replica.read(|state| {
+            let mut users =
+                state.opens_of_file_at(here.node, file).filter_map(|open| open.connected_through());
+            let is_near = |other: &Owner| {
+                other.node != here.node && state.is_up(*other) && state.are_at_one_site(other.node, here.node)
+            };
+            let servers = BTreeSet::from_iter(state.shares().map(|(_, serving)| serving).filter(is_near));
+            (users.find(|user| *user != here), servers)
+        });
+        // A node of an earlier release would misunderstand the question.
+        if durable.is_some() || self.replica.timeouts().version() < ClusterVersion::V7 {
+            return durable;
+        }
+        // Only its own node knows an open that is not durable.
+        for other in servers {
+            if !self.replica.peers().is_unused_at(other.node, file, RESPONSE_TIMEOUT).await {
+                return Some(other);
+            }
+        }
+        None
+    }
+
     /// Returns a protected share that needs one serving node, and whose files the share `unprotected` reaches
     /// at `root`. With a `file`, which has several hard links, any protected share on its device counts.
     pub(crate) async fn protected_share_at(

@@ -194,17 +194,7 @@ impl GatePolicy for ServingNode {
         file: FileKey,
     ) -> BoxFuture<'a, Result<GateDecision, RequestError>> {
         Box::pin(async move {
-            // The other node has not recorded the file if it had only one name when it was opened there.
-            let here = gate.proposer.owner();
-            let other_user = |state: &State| {
-                let mut users =
-                    state.opens_of_file_at(here.node, file).filter_map(|open| open.connected_through());
-                users.find(|user| *user != here)
-            };
-            // A CLOSE is committed after its response, and a dead node is declared down late.
-            let within = gate.replica.timeouts().now().declaration_within();
-            _ = timeout(within, gate.replica.until(|state| other_user(state).is_none())).await;
-            if let Some(other) = gate.replica.read(other_user) {
+            if let Some(other) = gate.other_user_of(file).await {
                 return Ok(GateDecision::ServedBy(other));
             }
             let directory = gate
