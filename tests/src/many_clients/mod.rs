@@ -87,7 +87,10 @@ pub async fn run(mut options: Options) -> Result<Report> {
     options.cluster.smbd.shares_apart.extend((0..nodes).map(share_of_watchers));
     let is_control = !options.cluster.protected;
     let backlog = Preload::compile(LONG_BACKLOG)?;
-    options.cluster.smbd.env.extend(is_control.then(|| backlog.variable()));
+    if is_control {
+        options.cluster.smbd = options.cluster.smbd.without_posix_locking();
+        options.cluster.smbd.env.push(backlog.variable());
+    }
     let mut cluster = Cluster::start(options.cluster.clone()).await?;
     let leader = if options.cluster.protected { cluster.leading_file_server().await? } else { 0 };
     let mut home = (leader + nodes - 1) % nodes;
