@@ -125,6 +125,8 @@ fn a_pair_keeps_its_accounts_when_holdfast_is_switched_off() {
         steps("pair.md", "Set up").iter().for_each(|step| follow(step, &machines));
         let credentials = Credentials { password: "changed".to_owned(), ..site.credentials() };
         machines[1].run(&format!("(echo changed; echo changed) | smbpasswd -s {}", credentials.user));
+        // An empty share gets its mark from the first client.
+        drop(connect(&Client::new(credentials.clone()), "192.0.2.10").await);
 
         for section in ["Stop Samba", "Take the accounts out of clusterd", "Start plain Samba"] {
             steps("switch-off.md", section).iter().for_each(|step| follow(step, &machines));

@@ -242,6 +242,7 @@ impl LateClient {
                 true => Presence::Must,
                 // We do not know when the file was deleted, so any power cut may have undone the deletion.
                 false if storage.mode == DurabilityMode::Relaxed && storage.loses_power => Presence::May,
+                false if shared.oracle.may_be_in_doubt(confirmed) => Presence::May,
                 false => Presence::MustNot,
             };
             self.files.push(KnownFile {

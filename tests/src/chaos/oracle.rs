@@ -163,7 +163,9 @@ pub(super) struct Account {
     pub(super) power_cuts: Vec<DurabilityMode>,
     /// How many files were saved with a mark for deletion that was cancelled in the end.
     pub(super) saved_files: u64,
-    /// How many opens came back in doubt after a power cut of the site.
+    /// When each fault began that may have left no `smbd` running.
+    ends_of_every_smbd: Vec<Instant>,
+    /// How many opens came back in doubt after such a fault.
     pub(super) in_doubt: u64,
     /// How often SMB clients and local programs have added to a counter.
     pub(super) smb_counts: u64,
@@ -226,6 +228,7 @@ impl Oracle {
     pub(super) fn injected(&self, injected: InjectedFault) {
         self.count(|account| {
             account.tallies.entry(Some(injected.fault)).or_default().rounds += 1;
+            account.ends_of_every_smbd.extend(injected.fault.may_end_every_smbd().then_some(injected.at));
             account.injected = Some(injected);
             account.stalled_smbd_ended = None;
         });
@@ -310,8 +313,17 @@ impl Oracle {
         changes.excuse(lost_at, fault)
     }
 
-    pub(super) fn last_fault(&self) -> Option<Fault> {
-        self.count(|account| account.injected.as_ref().map(|injected| injected.fault))
+    /// Whether a file that was changed at this time may be in doubt, and so is not deleted for its open.
+    pub(super) fn may_be_in_doubt(&self, changed_at: Instant) -> bool {
+        /// `smbd` reports a file as at rest about a second after its last change.
+        const CHANGING_FOR: Duration = Duration::from_secs(3);
+        let is_near = |at: &Instant| *at < changed_at + CHANGING_FOR && changed_at < *at + CHANGING_FOR;
+        self.count(|account| account.ends_of_every_smbd.iter().any(is_near))
+    }
+
+    /// Whether the last fault may have left no `smbd` running.
+    pub(super) fn may_have_ended_every_smbd(&self) -> bool {
+        self.count(|account| account.injected.as_ref().is_some_and(|it| it.fault.may_end_every_smbd()))
     }
 
     /// Counts an open that is gone or has changed, and records the violation.

@@ -201,6 +201,12 @@ impl Fault {
         !matches!(self, Self::Drain | Self::DrainTwice | Self::Move | Self::Upgrade | Self::Outage)
     }
 
+    /// Whether this fault may leave no `smbd` running. Nobody can then examine the files that were being
+    /// changed, so they are in doubt.
+    pub(super) fn may_end_every_smbd(self) -> bool {
+        matches!(self, Self::TwoNodes | Self::AllInTurn | Self::SitePowerCut)
+    }
+
     /// Whether only the sidecar fails.
     pub(super) fn is_of_a_sidecar(self) -> bool {
         matches!(self, Self::Sidecar | Self::SidecarForAMoment)

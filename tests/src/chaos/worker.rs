@@ -19,7 +19,6 @@ use super::{
     files::{KnownFile, Presence},
     handle::{Claim, Handle, Kind},
     oracle::ViolationKind,
-    schedule::Fault,
     shared_state::{
         APPLICATIONS, Connected, Interrupted, Known, Phase, ReconnectingClient, SharedState, answer,
     },
@@ -95,7 +94,7 @@ impl Worker {
                 }
                 // After any other fault, a busy writer must keep its lease, so its next reclaim has to
                 // succeed.
-                while shared.oracle.last_fault() == Some(Fault::SitePowerCut)
+                while shared.oracle.may_have_ended_every_smbd()
                     && let Some(notification) = breaks.next(BREAKS_WITHIN).await
                 {
                     for app in &mut self.applications {
@@ -193,7 +192,13 @@ impl Application {
         for (handle, claim) in claims {
             match claim {
                 Ok(Claim::Held) => self.handles.push(handle),
-                Ok(Claim::Excused(_)) => self.remember(&handle, handle.file_left(false)),
+                Ok(Claim::Excused(_)) => {
+                    let mut file = handle.file_left(false);
+                    if file.presence == Presence::MustNot && shared.oracle.may_have_ended_every_smbd() {
+                        file.presence = Presence::May;
+                    }
+                    self.remember(&handle, file);
+                }
                 Ok(Claim::Lost(_)) => self.remember(&handle, handle.file_in_doubt()),
                 Err(Interrupted) => {
                     interrupted = true;
@@ -223,8 +228,8 @@ impl Application {
         Ok(())
     }
 
-    /// Closes the open whose lease `notification` breaks. No server could examine the files when the site
-    /// lost power, so an open that was being written comes back in doubt. Its bytes and its lock have been
+    /// Closes the open whose lease `notification` breaks. No server could examine the files while all were
+    /// down, so an open that was being written comes back in doubt. Its bytes and its lock have been
     /// verified, but it is no longer durable, and its file must not be deleted.
     async fn close_in_doubt(
         &mut self,
