@@ -120,6 +120,18 @@ fn init_says_that_a_share_has_dropped_a_global_module() {
     }
 }
 
+/// Several probes report under this topic, and none may replace the findings of another.
+#[test(Samba, Long)]
+async fn the_status_keeps_saying_that_a_share_has_dropped_a_global_module() {
+    let mut cluster = Cluster::start(separate().single()).await.unwrap();
+    let lines = format!("[global]\nvfs objects = acl_xattr\n[{SHARE}]\nvfs objects = fileid\n");
+    cluster.smbd(0).configure(&lines).unwrap();
+    cluster.wait_for_warning(0, "and so drops acl_xattr").await.unwrap();
+    wait::let_pass("the next runs of the probes", Duration::from_secs(6)).await;
+    // A finding is logged each time that it appears.
+    assert_eq!(cluster.sidecar_log(0).matches("and so drops acl_xattr").count(), 1);
+}
+
 #[test(Samba, Long)]
 fn join_refuses_a_server_that_would_lose_its_name_or_users_before_it_uses_the_token() {
     let mut first = server("first", b"[global]\n", "netbios name = FILES");

@@ -44,7 +44,8 @@ async fn examine(smbd: &Incarnation) {
     let is_offered = |share: &ShareName| config.section_of(share).is_some_and(|it| shares.is_offered(it));
     let mut findings = smbd.gate.marks.findings(is_offered);
     findings.extend(about_coherence(smbd, &mounts));
-    smbd.context.survey.set(Topic::Setup, Found { findings, ..Found::default() });
+    // The survey keeps one result for each topic, and another probe has `Setup`.
+    smbd.context.survey.set(Topic::Advice, Found { findings, ..Found::default() });
     for share in smbd.gate.wrongly_entered(&mounts).await {
         disconnect(smbd, &share).await;
     }
