@@ -175,10 +175,10 @@ impl LateClient {
             until_timeout_has_passed(shared).await;
             let Some(injected) = shared.oracle.count(|account| account.injected.clone()) else { return true };
             // These faults may kill a node that has no clients. Cluster time stands still until that node is
-            // fenced, and no client notices it.
+            // fenced, and no client notices it. The same holds if this client was the only one there.
             let may_kill_unnoticed =
                 matches!(injected.fault, Fault::Aftershock | Fault::DrainThenLeader | Fault::DrainThenNode);
-            if shared.has_fence && may_kill_unnoticed {
+            if shared.has_fence && (may_kill_unnoticed || !(lives || has_witness)) {
                 return false;
             }
             if injected.at < since {
