@@ -9,7 +9,9 @@ use crate::data_safety::scene::LONG_AGO;
 
 const SAVED: [&str; 2] = ["plain", "durable"];
 
+/// Options with which a WRITE only fills a buffer. With kernel locks, it would ask the storage first.
 fn relaxed(options: ClusterOptions) -> ClusterOptions {
+    let options = options.with_share_option("posix locking", "no");
     options.with_share_option("holdfast:durability", &DurabilityMode::Relaxed.to_string())
 }
 
