@@ -32,7 +32,7 @@ fn start_with_initial_list(site: &Site) -> Sidecar {
     sidecar
 }
 
-#[test]
+#[test(Libtdb)]
 fn the_addresses_of_the_file_are_adopted_once_and_then_need_no_file() {
     let site = Site::with_scripted_samba();
     start_with_initial_list(&site).stop();
@@ -48,7 +48,7 @@ fn the_addresses_of_the_file_are_adopted_once_and_then_need_no_file() {
     assert_says(&site.status()["notes"].to_string(), &["public_addresses", "has no effect"]);
 }
 
-#[test]
+#[test(Libtdb)]
 fn concurrent_changes_of_the_addresses_all_take_effect() {
     let site = Site::with_scripted_samba();
     let _sidecar = start_with_initial_list(&site);
@@ -66,7 +66,7 @@ fn concurrent_changes_of_the_addresses_all_take_effect() {
     assert_says(&list, &["203.0.113.9", r#""prefix":24"#, r#""preferred_node":1"#, r#"["plans"]"#]);
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_wrong_change_of_the_addresses_is_refused_with_its_reason() {
     let site = Site::with_scripted_samba();
     let _sidecar = start_with_initial_list(&site);
