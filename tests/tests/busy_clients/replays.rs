@@ -98,6 +98,27 @@ async fn a_replay_never_gets_a_file_that_somebody_else_has_made() {
     }
 }
 
+/// The reader stands for a program on another machine, which `smbd` cannot see.
+#[test(EverySamba, Long)]
+async fn a_replay_does_not_unlink_its_empty_file_under_another_program() {
+    for options in [pair(), all_active()] {
+        let mut scene = Scene::start_with(Mode::Strict, options).await;
+        let client = scene.client().await;
+        let request = CreateRequest {
+            disposition: CreateDisposition::Create,
+            ..CreateRequest::durable_v2_with_lease("new")
+        };
+        client.durable(request.clone()).await;
+        scene.fail([&client]).await;
+        let program = fs::File::open(scene.path("new")).unwrap();
+
+        let replayed = scene.again(&client).await.tree.with_sequence(1, true).create(request).await.unwrap();
+        assert_eq!((replayed.response().action, replayed.is_durable()), (CreateAction::Created, true));
+        replayed.write(0, NEW).await.unwrap();
+        assert_eq!(std::io::read_to_string(program).unwrap().as_bytes(), NEW);
+    }
+}
+
 #[test(Samba, VfsModules, Long)]
 async fn a_replay_keeps_what_another_client_has_added_to_its_empty_file() {
     let options = pair().with_share_option("vfs objects", "streams_xattr");

@@ -220,6 +220,9 @@ pub(super) unsafe extern "C" fn create_file(
         Some(conn) => stale_leases::around_open(conn, name, lease != 0, create),
         None => create(),
     };
+    if is_requested {
+        replay::forget_reused();
+    }
     let status = REFUSAL.take().filter(|_| status != SUCCESS).unwrap_or(status);
     IS_OPENING.set(outer);
     // SAFETY: Samba sets `result` if the call succeeds.
@@ -348,10 +351,10 @@ pub(super) unsafe extern "C" fn openat(
         return -1;
     }
     // SAFETY: the caller's arguments are passed through.
-    let open = || unsafe { vfs::smb_vfs_call_openat(handle.next(), directory, name, fsp, how) };
+    let open = |how: &OpenHow| unsafe { vfs::smb_vfs_call_openat(handle.next(), directory, name, fsp, how) };
     let fd = match fsp.base() {
-        Some(base) => depot::change_names(fsp.conn(), || Some(base.file_id()), open),
-        None => open(),
+        Some(base) => depot::change_names(fsp.conn(), || Some(base.file_id()), || open(how)),
+        None => replay::open_reused(fsp, how, open).unwrap_or_else(|| open(how)),
     };
     if let Some(directory) = directory.filter(|_| fd == -1 && errno() == libc::ENOENT) {
         keeping_errno(|| lookups::missed_in(directory));

@@ -4,19 +4,20 @@
 //! first attempt is undone, and Samba carries out the replay as a new request. The CreateGuid tells which
 //! attempts belong together (MS-SMB2 3.3.5.9.10).
 //!
-//! - If the first attempt has committed its open, the sidecar closes that. A file that it has made is
-//!   unlinked if it is empty and unchanged, and is otherwise opened.
-//! - If it has only been announced, the file is unlinked if it is empty, belongs to the user, and is not
-//!   open.
+//! - If the first attempt has committed its open, the sidecar closes that. A file that it has made is reused
+//!   if it is empty and unchanged, and is otherwise opened.
+//! - If it has only been announced, the file is reused if it is empty, belongs to the user, and is not open.
 //!
-//! An empty file is made again, because the first attempt may not have stored its ACL and attributes.
+//! Samba takes a reused file for one that it has just made, and so gives it the ACL and the attributes that
+//! the first attempt may not have stored. The file is never unlinked, because a program on another machine
+//! may have it open.
 //!
 //! Only a `strict` share announces a CREATE, because that takes a commit. The cluster forgets the
 //! announcement before any other SMB request makes a file of that name.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
-use std::ffi::CStr;
+use std::ffi::{CStr, c_int};
 use std::fs::File;
 use std::mem::ManuallyDrop;
 use std::os::fd::AsRawFd;
@@ -27,9 +28,9 @@ use shim_protocol::{Create, Reply, Request};
 use super::wanted::Wanted;
 use super::{deletion, reclaim, stale_leases, stamp, sync, tree_connect};
 use crate::abi::errno;
-use crate::abi::smbd::{Conn, Fsp, Name};
+use crate::abi::smbd::{self, Conn, FileId, Fsp, Stat};
 use crate::abi::tevent::Frame;
-use crate::abi::vfs::{self, Handle};
+use crate::abi::vfs::{self, Handle, OpenHow};
 use crate::{connection, self_fence};
 
 thread_local! {
@@ -37,6 +38,8 @@ thread_local! {
     static CREATE_GUID: Cell<Option<[u8; 16]>> = const { Cell::new(None) };
     /// The name for which the cluster has recorded the current CREATE.
     static ANNOUNCED: Cell<Option<u64>> = const { Cell::new(None) };
+    /// The file that the current CREATE gets when Samba tries to make one.
+    static REUSED: Cell<Option<FileId>> = const { Cell::new(None) };
     /// The keys that this process has in Samba's replay cache. This is never dropped, because Samba may
     /// delete records while it exits.
     static CACHED: ManuallyDrop<RefCell<BTreeSet<[u8; 32]>>> = ManuallyDrop::default();
@@ -84,7 +87,7 @@ pub(super) fn before_open(handle: Handle, wanted: &Wanted) -> bool {
         Some(known) => stamp::nanoseconds(stat.ctime.tv_sec, stat.ctime.tv_nsec) <= known.change_time_ns,
         None => stat.uid == uid || inherits_owner(wanted),
     };
-    let is_undone = is_own && wanted.may_create() && unlink_if_unused(handle, wanted).is_some();
+    let is_undone = is_own && wanted.may_create() && reuse_if_unused(handle, wanted).is_some();
     committed.is_some() && !is_undone
 }
 
@@ -93,33 +96,72 @@ fn inherits_owner(Wanted { conn, directory, name, .. }: &Wanted) -> bool {
     conn.inherits_owner() && directory.is_some_and(|directory| directory.name().stat().uid == name.stat().uid)
 }
 
-/// Unlinks the file if it is empty and nobody has it open.
-fn unlink_if_unused(handle: Handle, wanted: &Wanted) -> Option<()> {
-    let (frame, directory, file) = (Frame::new(), wanted.directory?, wanted.file()?);
+/// Hides the file from Samba until [`open_reused`], if it is empty and nobody has it open.
+fn reuse_if_unused(handle: Handle, wanted: &Wanted) -> Option<()> {
+    let (frame, file) = (Frame::new(), wanted.file()?);
     let (name, _) = wanted.conn.find(&frame, wanted.name.path()).ok()?;
-    let last = Name::new(&frame, &sync::split(name.path()).1)?;
-    // The guard keeps other clients out. It is opened as root, because the file may lack its ACL.
+    // The guard fails if another client has the file. It is opened as root, because the file may lack its ACL.
     let guard = sync::as_root(|| deletion::open_exclusively(handle.next(), name)).ok()?;
-    let stat = guard.name().stat();
-    let is_unlinked = guard.file_id() == file
-        && (stat.size, stat.nlink, stat.mode & libc::S_IFMT) == (0, 1, libc::S_IFREG)
-        && !has_local_writer(guard)
-        // SAFETY: the directory and the name exist.
-        && unsafe { vfs::smb_vfs_call_unlinkat(handle.next(), directory, last, 0) } == 0;
-    // A crashed process leaves its lease behind, and Samba would refuse that lease for another file.
-    if let Some(lease) = wanted.lease.filter(|_| is_unlinked) {
+    let is_unused = guard.file_id() == file && is_empty_file(&guard.name().stat()) && !has_local_writer(guard)
+        // Samba will not ask about a file that it cannot see. This cancels a deletion that is due.
+        && deletion::check_open(wanted.conn, wanted.name, true).is_ok();
+    // A crashed process leaves its lease behind, which Samba would take for that of a live open.
+    if let Some(lease) = wanted.lease.filter(|_| is_unused) {
         stale_leases::remove(file, lease);
     }
     let _ = sync::as_root(|| deletion::close(guard));
+    REUSED.set(is_unused.then_some(file));
     // SAFETY: Samba has not begun to open the file.
-    is_unlinked.then(|| unsafe { wanted.name.forget_file() })
+    is_unused.then(|| unsafe { wanted.name.forget_file() })
+}
+
+fn is_empty_file(stat: &Stat) -> bool {
+    (stat.size, stat.nlink, stat.mode & libc::S_IFMT) == (0, 1, libc::S_IFREG)
+}
+
+/// If Samba is about to make the file that is reused, returns a descriptor of that file. `open` passes the
+/// call to the next module.
+pub(super) fn open_reused(fsp: Fsp, how: &OpenHow, open: impl Fn(&OpenHow) -> c_int) -> Option<c_int> {
+    if how.flags & libc::O_CREAT == 0 {
+        return None;
+    }
+    let file = REUSED.take()?;
+    let flags = how.flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_TRUNC) | libc::O_NOFOLLOW;
+    let how = OpenHow { flags, mode: 0, ..*how };
+    let mut fd = open(&how);
+    // Whoever makes a file may write it, whatever its mode. But a module would keep root's credentials.
+    if fd == -1 && errno() == libc::EACCES && !fsp.conn().bypasses_kernel() {
+        fd = sync::as_root(|| open(&how));
+    }
+    if fd == -1 {
+        return None;
+    }
+    // The name may lead to another file by now.
+    let (next, mut stat) = (fsp.conn().top().next(), Stat::zeroed());
+    // SAFETY: the handle has no other descriptor, and gives this one back. `stat` is writable.
+    unsafe {
+        smbd::fsp_set_fd(fsp, fd);
+        let is_same = vfs::smb_vfs_call_fstat(next, fsp, &raw mut stat) == 0
+            && fsp.conn().file_id(&stat) == file
+            && is_empty_file(&stat);
+        if !is_same {
+            vfs::smb_vfs_call_close(next, fsp);
+        }
+        smbd::fsp_set_fd(fsp, -1);
+        is_same.then_some(fd)
+    }
+}
+
+/// Call this when Samba has carried out the current CREATE.
+pub(super) fn forget_reused() {
+    REUSED.set(None);
 }
 
 /// Whether a program on this machine has the file open for writing. The kernel then refuses a read lease. A
 /// network file system refuses it for other reasons too, so it is not asked.
 fn has_local_writer(fsp: Fsp) -> bool {
     /// From asm-generic/fcntl.h.
-    const F_SETSIG: libc::c_int = 10;
+    const F_SETSIG: c_int = 10;
     let descriptor = fsp.kernel_descriptor().filter(|_| !fsp.is_remote() && !fsp.is_on_nfs());
     sync::as_root(|| {
         let Some(file) = descriptor.and_then(|it| File::open(format!("/proc/self/fd/{it}")).ok()) else {
