@@ -172,6 +172,25 @@ async fn storage_without_extended_attributes_has_a_mark_that_no_client_sees() {
     second.wait_until("the note", 0, has_note).await.unwrap();
 }
 
+/// A thread that accesses files as `nobody` stands for root on NFS with `root_squash`.
+#[test(Root)]
+fn a_root_that_only_its_owner_may_enter_gets_a_mark() {
+    let root = tempfile::tempdir().unwrap();
+    set_mode(root.path(), 0o700);
+    std::os::unix::fs::chown(&root, Some(4321), Some(4321)).unwrap();
+    let squashed = || {
+        nix::unistd::setfsuid(65534.into());
+        let is_kept_out = || fs::read_dir(&root).is_err();
+        assert!(is_kept_out());
+        mounted::write(root.path(), b"mark", true).unwrap();
+        assert_eq!(mounted::read(root.path()).unwrap().unwrap(), b"mark");
+        mounted::remove(root.path()).unwrap();
+        assert_eq!(mounted::read(root.path()).unwrap(), None);
+        assert!(is_kept_out(), "the thread has kept the owner's ids");
+    };
+    std::thread::scope(|scope| scope.spawn(squashed).join().unwrap());
+}
+
 /// A VFS module reaches the storage without any mount. The node forgets its cluster, and founds another.
 async fn a_founder_with_an_empty_data_directory_serves_nothing(kind: FsKind) {
     let options = ClusterOptions { fs: Some(kind.into()), ..separate().single() };

@@ -2,12 +2,14 @@
 //!
 //! Storage without extended attributes, such as NFS before 4.2, gets a symbolic link whose target is the
 //! mark. Such a link is made in one step, and Samba does not list a link that leads nowhere.
+//!
+//! Where root has no privileges, as on NFS with `root_squash`, the directory's owner and group are tried.
 
-#![expect(unsafe_code, reason = "std has no extended attributes")]
+#![expect(unsafe_code, reason = "std has no extended attributes, and cannot change a thread's ids")]
 
 use std::ffi::{CString, OsStr};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::Path;
 use std::{fs, io, process};
 
@@ -22,6 +24,10 @@ pub const LINK: &str = ".holdfast-mark";
 ///
 /// Fails if the storage does, and with EOPNOTSUPP if the name of the link is taken.
 pub fn read(root: &Path) -> io::Result<Option<Vec<u8>>> {
+    retry_as_owner(root, || try_read(root))
+}
+
+fn try_read(root: &Path) -> io::Result<Option<Vec<u8>>> {
     let (path, mut value) = (c_path(root)?, [0_u8; LEN_MAX]);
     // SAFETY: the names are C strings, and the buffer has this length.
     let len =
@@ -51,6 +57,10 @@ pub fn read(root: &Path) -> io::Result<Option<Vec<u8>>> {
 ///
 /// Fails if the storage does, and with EEXIST if `is_first` is set and there is a mark.
 pub fn write(root: &Path, mark: &[u8], is_first: bool) -> io::Result<()> {
+    retry_as_owner(root, || try_write(root, mark, is_first))
+}
+
+fn try_write(root: &Path, mark: &[u8], is_first: bool) -> io::Result<()> {
     let (path, flags) = (c_path(root)?, if is_first { libc::XATTR_CREATE } else { 0 });
     // SAFETY: the names are C strings, and the value has this length.
     let set =
@@ -75,10 +85,33 @@ pub fn write(root: &Path, mark: &[u8], is_first: bool) -> io::Result<()> {
 pub fn remove(root: &Path) -> io::Result<()> {
     let path = c_path(root)?;
     // SAFETY: the names are C strings.
-    match checked(unsafe { libc::removexattr(path.as_ptr(), ATTRIBUTE.as_ptr()) } as isize) {
-        Err(error) if needs_link(&error) => fs::remove_file(root.join(LINK)),
-        removed => removed.map(drop),
+    retry_as_owner(root, || {
+        match checked(unsafe { libc::removexattr(path.as_ptr(), ATTRIBUTE.as_ptr()) } as _) {
+            Err(error) if needs_link(&error) => fs::remove_file(root.join(LINK)),
+            removed => removed.map(drop),
+        }
+    })
+}
+
+fn retry_as_owner<T>(root: &Path, action: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    match action() {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            let found = root.metadata()?;
+            with_ids(found.uid(), found.gid(), action)
+        }
+        done => done,
     }
+}
+
+/// Changes only the ids with which this thread accesses files.
+fn with_ids<T>(uid: u32, gid: u32, action: impl FnOnce() -> T) -> T {
+    // SAFETY: the calls take no pointers. They return the previous id, also if they fail.
+    let set =
+        |uid, gid| unsafe { (libc::setfsuid(uid).cast_unsigned(), libc::setfsgid(gid).cast_unsigned()) };
+    let (uid, gid) = set(uid, gid);
+    let result = action();
+    set(uid, gid);
+    result
 }
 
 fn c_path(root: &Path) -> io::Result<CString> {

@@ -49,7 +49,9 @@ enum Root<'a> {
 pub(super) fn check(conn: Conn, directory: &CStr, occasion: Occasion) -> Result<(), Refusal> {
     as_root(|| {
         if !conn.bypasses_kernel() {
-            return negotiate(conn, Root::Mounted(directory), occasion);
+            // Unlike `.`, this name needs no permission in the directory, which `root_squash` may deny.
+            let path = if directory == sync::CURRENT { c"/proc/self/cwd" } else { directory };
+            return negotiate(conn, Root::Mounted(path), occasion);
         }
         match sync::open_working_directory(conn) {
             Ok(fsp) => {
