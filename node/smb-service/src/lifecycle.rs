@@ -2,6 +2,7 @@
 
 pub(crate) mod departed_addresses;
 pub(crate) mod drain;
+pub(crate) mod fixed_addresses;
 pub(crate) mod incarnation;
 pub(crate) mod later_generation;
 pub(crate) mod missed_examinations;

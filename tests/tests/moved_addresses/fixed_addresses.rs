@@ -82,6 +82,32 @@ fn a_handle_at_a_fixed_address_is_not_protected_if_another_program_moves_the_add
     });
 }
 
+/// The clients' network is not the cluster's, and the address that moves is in the former.
+#[test(Samba, Networks, Long)]
+fn a_fixed_address_is_recognised_in_a_second_network() {
+    on_machines(3, async |machines| {
+        let [fixed, moving] = ["198.51.100.1", "198.51.100.10"].map(|address| address.parse().unwrap());
+        machines[0].add_address(fixed);
+        machines[1].add_address([198, 51, 100, 3].into());
+        let of_clients = ["address", "add", "198.51.100.2/24", "dev", "bridge"];
+        assert!(std::process::Command::new("ip").args(of_clients).status().unwrap().success());
+        let options = ClusterOptions { smbd: at_all_addresses(), ..pair().on(machines) };
+        let mut cluster = Cluster::start(options).await.unwrap();
+        machines[0].add_address(moving);
+        let credentials = cluster.credentials();
+        let client_at = async |address, name| {
+            let request = CreateRequest::durable_v2_with_lease(name);
+            FaithfulClient::new(Client::new(credentials.clone()), address, SHARE, request).await
+        };
+        let _follower = client_at(moving, "follows").await;
+        cluster.wait_until("the control", 2, |it| it.is_protected && counts(it) == (1, 1)).await.unwrap();
+
+        let _stays = client_at(fixed, "stays").await;
+        let status = cluster.wait_until("one of two", 2, |it| counts(it) == (1, 2)).await.unwrap();
+        assert!(!status.is_protected, "{status:?}");
+    });
+}
+
 #[test(Samba, Networks, Long)]
 fn a_client_at_the_standby_does_not_take_an_idle_share_from_the_public_address() {
     on_machines(3, async |machines| {

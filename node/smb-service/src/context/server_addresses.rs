@@ -3,8 +3,8 @@
 //! A client reconnects to the address that it has used before. If that is no public address, it is gone with
 //! this machine, and the client never asks another node for its handles.
 //!
-//! If keepalived, Pacemaker or CTDB moves the addresses, we do not know them. But the address at which the
-//! other nodes reach this one cannot move, so its clients are lost while a second address is beside it.
+//! If keepalived, Pacemaker or CTDB moves the addresses, we do not know them, and
+//! [tell the fixed ones](crate::lifecycle::fixed_addresses) by their place in the machine's list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,8 +20,8 @@ pub struct ServerAddresses {
     public: Option<Arc<ClusterAddresses>>,
     /// The address at which the other nodes reach this one. `None` if DFS leads the clients to the nodes.
     pub(crate) own: Option<String>,
-    /// The IP address of `own`, while this machine has a second one in that subnet.
-    pub(crate) beside_second: Mutex<Option<IpAddr>>,
+    /// The addresses that do not move. Empty unless another program seems to move one.
+    pub(crate) fixed: Mutex<BTreeSet<IpAddr>>,
     /// The processes that have tree connects. Empty if no address is known to move.
     pub(crate) of_processes: Mutex<BTreeMap<u32, Examined>>,
     /// Notified when a client has entered a share.
@@ -54,9 +54,9 @@ impl ServerAddresses {
     pub(crate) fn processes_at_fixed_addresses(&self) -> Vec<u32> {
         let public = self.public();
         let is_public = |address: &IpAddr| public.iter().any(|entry| entry.address == *address);
-        let own = *self.beside_second.lock();
+        let fixed = self.fixed.lock().clone();
         let follows = |Examined { addresses, .. }: &Examined| match public.is_empty() {
-            true => own.zip(addresses.as_ref()).is_none_or(|(own, all)| !all.contains(&own)),
+            true => addresses.as_ref().is_none_or(|all| all.is_disjoint(&fixed)),
             false => addresses.as_ref().is_some_and(|all| all.iter().all(is_public)),
         };
         let of_processes = self.of_processes.lock();

@@ -3,15 +3,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
-use std::net::{IpAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use steering::public_addresses::interface::has_second_address;
 use support::os;
 use support::tcp_table::{TcpTable, sockets_of};
 use tokio::time::{sleep, timeout};
 
+use super::fixed_addresses::FixedAddresses;
 use super::registrar::Registrar;
 use crate::context::server_addresses::Examined;
 
@@ -28,18 +27,16 @@ type TreeIds = BTreeMap<u32, Vec<u32>>;
 /// Keeps [`Context::server_addresses`](crate::context::Context::server_addresses) current. Never returns.
 pub(crate) async fn run(registrar: Arc<Registrar>) {
     let known = &registrar.context.server_addresses;
-    let mut resolved = None;
+    let mut search = known.own.clone().map(FixedAddresses::new);
     loop {
         let _ = timeout(INTERVAL, known.entries.notified()).await;
         let began_at = Instant::now();
         let (running, has_public) = (registrar.running(), !known.public().is_empty());
-        if let Some(own) = known.own.clone().filter(|_| running.is_some() && !has_public) {
-            let beside_second;
-            (resolved, beside_second) = os::run_detached(move || look_at_own(&own, resolved)).await;
-            *known.beside_second.lock() = beside_second;
+        if let Some(search) = search.as_mut().filter(|_| !has_public) {
+            *known.fixed.lock() = search.look().await;
         }
         let mut changed = match running {
-            Some(running) if has_public || known.beside_second.lock().is_some() => {
+            Some(running) if has_public || !known.fixed.lock().is_empty() => {
                 running.gate.tree_connects().ids()
             }
             _ => TreeIds::new(),
@@ -55,12 +52,6 @@ pub(crate) async fn run(registrar: Arc<Registrar>) {
         }
         sleep((began_at.elapsed() * PAUSE_FACTOR).min(INTERVAL)).await;
     }
-}
-
-/// Returns the IP address of `own`, and again if a second address is beside it. This call blocks.
-fn look_at_own(own: &str, resolved: Option<IpAddr>) -> (Option<IpAddr>, Option<IpAddr>) {
-    let resolved = resolved.or_else(|| Some(own.to_socket_addrs().ok()?.next()?.ip()));
-    (resolved, resolved.filter(|own| has_second_address(*own).unwrap_or(false)))
 }
 
 /// Reads the connections of these processes, and leaves out those that have exited. This call blocks.

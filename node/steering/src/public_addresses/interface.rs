@@ -181,17 +181,15 @@ fn network_of(own: &InterfaceAddress) -> Option<IpNet> {
     IpNet::with_netmask(ip_of(own.address.as_ref()?)?, ip_of(own.netmask.as_ref()?)?).ok()
 }
 
-/// Whether this machine has `own`, and a second address in its subnet. With IPv6 that would mean
-/// nothing, because a machine gives itself further addresses.
+/// This machine's IPv4 addresses with their subnets, apart from the loopback's. The first address of a subnet
+/// comes before those that were added to its interface later.
 ///
 /// # Errors
 ///
 /// If the interfaces cannot be listed.
-pub fn has_second_address(own: IpAddr) -> io::Result<bool> {
-    let all = Vec::from_iter(getifaddrs()?.filter_map(|entry| network_of(&entry)));
-    let subnet = all.iter().find(|network| network.addr() == own && own.is_ipv4() && !own.is_loopback());
-    Ok(subnet
-        .is_some_and(|subnet| all.iter().any(|other| other.addr() != own && subnet.contains(&other.addr()))))
+pub fn ipv4_addresses() -> io::Result<Vec<IpNet>> {
+    let all = getifaddrs()?.filter_map(|entry| network_of(&entry));
+    Ok(all.filter(|network| network.addr().is_ipv4() && !network.addr().is_loopback()).collect())
 }
 
 /// Identifies a network interface through which clients reach this machine.
