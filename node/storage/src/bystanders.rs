@@ -71,16 +71,16 @@ impl Storage {
     }
 
     /// A program can write and exit between two searches, and the kernel would keep its data for half a
-    /// minute. A sync does not reach the buffers of a FUSE client.
+    /// minute. Nor does the cluster learn of a program that begins while this node is cut off. A sync does not
+    /// reach the buffers of a FUSE client, but `ceph-fuse` writes a file back when it is closed.
     async fn sync_for_unseen_programs(&self) {
         while self.time_for_bystanders().is_some() && !self.mounts.points.is_empty() {
             sleep(INTERVAL).await;
             let own = self.fencer.client(self.context.replica.id());
             let is_of_kernel = |mount: &Mount| !mount.file_system.starts_with("fuse");
-            if self.context.lease.runs()
-                && own.is_some_and(|own| own.state == StorageState::Attached)
+            if own.is_some_and(|own| own.state == StorageState::Attached)
                 && self.mounts_of_shares().is_some_and(|mounts| mounts.iter().any(is_of_kernel))
-                && self.has_bystanders() == Some(false)
+                && (self.has_bystanders() == Some(false) || !self.context.lease.runs())
                 && self.mounts.fault().is_none()
                 && let Err(error) = self.mounts.sync().await
             {
