@@ -67,6 +67,11 @@ impl Machine {
 /// Returns `None` if the address is not one of this machine, as behind a NAT.
 pub(super) fn listen(address: &str, listen: Option<SocketAddr>) -> anyhow::Result<Option<TcpListener>> {
     let address = listen.map_or_else(|| address.to_owned(), |listen| listen.to_string());
+    // Samba may be stopped now, and would then start without its port.
+    ensure!(
+        !address.ends_with(":445") && !address.ends_with(":139"),
+        "Samba needs the port of {address}: give --address with another port, or without one"
+    );
     match TcpListener::bind(&address) {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             bail!("another program listens at {address}: stop it, or give --address with another port")
@@ -128,5 +133,13 @@ mod tests {
         for wrong in ["", "b c", "192.0.2.1:0"] {
             with_port(wrong).expect_err(wrong);
         }
+    }
+}
+
+#[test]
+fn the_sidecar_does_not_take_a_port_of_samba() {
+    assert!(listen("127.0.0.1:0", None).unwrap().is_some());
+    for address in ["127.0.0.1:445", "[::1]:139"] {
+        assert!(listen(address, None).unwrap_err().to_string().contains("Samba needs"));
     }
 }
