@@ -8,6 +8,7 @@ mod access;
 
 mod comparison;
 mod dropped_modules;
+mod includes;
 mod networks;
 mod server;
 
@@ -29,6 +30,8 @@ use crate::process::{self, CommandError};
 const QUICK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for a full run of testparm, which is slow if there are thousands of registry shares.
 const TESTPARM_TIMEOUT: Duration = Duration::from_secs(300);
+
+const WITHOUT_REGISTRY_SHARES: &str = "--option=registry shares=no";
 
 /// The options that a share needs for durable handles.
 const NEEDED: [(&str, bool); 1] = [("durable handles", true)];
@@ -156,6 +159,19 @@ pub struct Domain {
     pub allocates_ids: bool,
     /// Whether winbindd changes the machine password periodically.
     pub changes_password: bool,
+    /// Whether it is an Active Directory domain.
+    pub has_kerberos: bool,
+    /// The keytab, if Samba verifies tickets with nothing else.
+    pub keytab: Option<Keytab>,
+}
+
+/// A file with the keys of the machine account.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Keytab {
+    /// The default of the Kerberos library.
+    OfSystem,
+    /// The value of `dedicated keytab file`.
+    Dedicated(String),
 }
 
 /// The shares that users create with `net usershare`.
@@ -235,6 +251,8 @@ pub struct ShareSection {
     pub is_read_only: bool,
     /// The options that say who may use the share and with which rights, one per line.
     pub access_rules: String,
+    /// The options that say whom a byte-range lock keeps out, one per line.
+    pub lock_rules: String,
 }
 
 impl ShareSection {
@@ -311,7 +329,8 @@ impl SambaConfig {
     /// [`ConfigError::Testparm`] if `testparm` fails, [`ConfigError::Wrong`] if a global option prevents
     /// durable handles.
     pub fn read(testparm: &Path, smb_conf: &Path) -> Result<Self, ConfigError> {
-        Self::parse(run_testparm(testparm, smb_conf, &[], TESTPARM_TIMEOUT)?, smb_conf)
+        let printed = run_testparm(testparm, smb_conf, &[], TESTPARM_TIMEOUT)?;
+        Self::parse(includes::add_to(printed, testparm, smb_conf)?, smb_conf)
     }
 
     /// Like [`Self::read`], but quick, because it leaves out the shares of the registry.
@@ -320,8 +339,8 @@ impl SambaConfig {
     ///
     /// As for [`Self::read`].
     pub fn read_quickly(testparm: &Path, smb_conf: &Path) -> Result<Self, ConfigError> {
-        let option = "--option=registry shares=no";
-        Self::parse(run_testparm(testparm, smb_conf, &[option], QUICK_TIMEOUT)?, smb_conf)
+        let printed = run_testparm(testparm, smb_conf, &[WITHOUT_REGISTRY_SHARES], QUICK_TIMEOUT)?;
+        Self::parse(includes::add_to(printed, testparm, smb_conf)?, smb_conf)
     }
 
     /// Fills in the defaults that are compiled into `smbd`, by running `smbd -b`.
@@ -419,12 +438,6 @@ impl SambaConfig {
         section(share.as_str()).or_else(usershare).or_else(|| section(HOMES))
     }
 
-    /// Whether an `include` has a variable, so that some clients may get shares that are not listed here.
-    #[must_use]
-    pub fn has_client_includes(&self) -> bool {
-        self.printed.lines().any(|line| line.trim_start().starts_with("include = ") && line.contains('%'))
-    }
-
     /// Finds each `unprotected` share whose path equals, contains or lies inside the path of a protected
     /// share. Symbolic links and mounts are not considered.
     pub fn unprotected_overlaps<'a>(
@@ -499,7 +512,7 @@ struct Section {
 impl TestparmOutput {
     fn parse(printed: &str) -> Self {
         let mut sections: Vec<Section> = Vec::new();
-        for line in printed.lines().map(str::trim) {
+        for line in printed.lines().map(str::trim).filter(|line| !line.starts_with('#')) {
             if let Some(name) = line.strip_prefix('[').and_then(|line| line.strip_suffix(']')) {
                 sections.push(Section { name: name.to_owned(), parameters: BTreeMap::new() });
             } else if let (Some(Section { parameters, .. }), Some((name, value))) =
@@ -536,6 +549,12 @@ impl TestparmOutput {
             idmap: idmap.map(line).collect(),
             allocates_ids: backend.eq_ignore_ascii_case("tdb"),
             changes_password: global("machine password timeout") != "0",
+            has_kerberos: global("security") != "DOMAIN" && !global("realm").is_empty(),
+            keytab: match global("kerberos method") {
+                "system keytab" => Some(Keytab::OfSystem),
+                "dedicated keytab" => Some(Keytab::Dedicated(global("dedicated keytab file").to_owned())),
+                _ => None,
+            },
         })
     }
 
@@ -573,6 +592,7 @@ impl TestparmOutput {
             refusals: self.refusals(section),
             replaced_marks: self.parameter(section, "holdfast:replaces").to_owned(),
             access_rules: self.access_rules(section, &modules),
+            lock_rules: self.lock_rules(section),
             untried_options: self.untried_options(section, &modules),
             admits_guests: self.is_set(section, "guest ok"),
             has_preexec: !self.parameter(section, "root preexec").is_empty(),

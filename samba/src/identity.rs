@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::config::Domain;
+use crate::config::{Domain, Keytab};
 use crate::process::{self, CommandError};
 use crate::tdb::{LibtdbError, Tdb, TdbFile};
 
@@ -16,6 +16,10 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The fields of `pdbedit` that restrict where and when a user may log on.
 const RESTRICTIONS: [&str; 2] = ["Workstations", "Logon hours"];
+
+/// What `net ads testjoin` prints if the password is wrong, or the account is gone.
+const REFUSALS: [&str; 4] =
+    ["LDAP_INVALID_CREDENTIALS", "logon is invalid", "Preauthentication failed", "formed account name"];
 
 /// The command-line tools of one Samba installation. Each method blocks while its tool runs.
 #[derive(Clone, Debug)]
@@ -147,6 +151,34 @@ impl Tools {
             Ok(_) if self.wbinfo("--ping-dc").is_ok() => Logon::Works,
             Ok(_) => Logon::NoDomainController,
         }
+    }
+
+    /// Whether a domain controller has refused the machine's password. winbindd does not notice that while
+    /// its connection lasts. This asks for a Kerberos ticket, because `wbinfo --check-secret` would end the
+    /// secure channel of another server with the same account.
+    #[must_use]
+    pub fn is_password_refused(&self) -> bool {
+        let tested = self.ask("net", &["ads", "testjoin", "--use-kerberos=required"]);
+        matches!(tested, Err(CommandError::Failed { stderr, .. }) if REFUSALS.iter().any(|it| stderr.contains(it)))
+    }
+
+    /// The version of the newest key of `account` in `keytab`. Returns `None` if there is no such key or file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `net` cannot be run or times out.
+    pub fn newest_key(&self, keytab: &Keytab, account: &str) -> Result<Option<i64>, CommandError> {
+        let file = match keytab {
+            Keytab::OfSystem => None,
+            Keytab::Dedicated(file) => Some(file.as_str()),
+        };
+        let printed = match self.ask("net", &[&["ads", "keytab", "list"], file.as_slice()].concat()) {
+            Err(CommandError::Failed { .. }) => return Ok(None),
+            printed => printed?,
+        };
+        let principal = format!(" {account}$@");
+        let keys = printed.lines().filter(|key| key.to_uppercase().contains(&principal));
+        Ok(keys.filter_map(|key| key.split_whitespace().next()?.parse().ok()).max())
     }
 
     /// The gid to which winbindd maps a group. Returns `None` if the group has none.

@@ -92,6 +92,12 @@ impl TestparmOutput {
         }
         lines.into_iter().map(|line| line + "\n").collect()
     }
+
+    /// See [`ShareSection::lock_rules`].
+    pub(super) fn lock_rules(&self, section: &str) -> String {
+        let options = ["locking", "posix locking", "strict locking"].into_iter();
+        options.map(|option| format!("{option} = {}\n", self.parameter(section, option))).collect()
+    }
 }
 
 impl ShareSection {

@@ -41,6 +41,9 @@ fn wrong_members_are_named_and_kerberos_clients_survive_a_power_cut() {
         domain.install_holdfast(dir.path(), "install.md", "Install");
         domain.a_join_under_another_name_is_named();
         domain.a_changed_password_is_named();
+        domain.a_reset_account_is_named();
+        domain.an_outdated_keytab_is_named();
+        domain.other_builtin_ids_are_named();
         domain.other_ids_are_named();
         domain.other_options_are_named();
         domain.a_stopped_winbindd_is_named();
@@ -203,6 +206,40 @@ impl Domain {
         self.follow("Change the machine password");
         self.assert_unprotected(&["the machine password of FILES differs"]);
         assert!(!self.standby_accepts_a_ticket());
+        self.repair();
+    }
+
+    /// Both servers still have the same password, and winbindd keeps its connection.
+    fn a_reset_account_is_named(&self) {
+        self.dc.run("samba-tool user setpassword 'FILES$' --newpassword Other-1234");
+        self.assert_unprotected(&["the domain refuses the password of the machine account FILES"]);
+        assert!(!self.standby_accepts_a_ticket());
+        let join = format!("{PASSWORD} net ads join -U Administrator --no-dns-updates");
+        self.machines[0].run(&format!("{join} && systemctl restart winbind"));
+        self.repair();
+    }
+
+    fn an_outdated_keytab_is_named(&self) {
+        let [files1, files2, _] = &self.machines;
+        let [first, second] = [files1, files2].map(|machine| machine.path("/etc/samba/smb.conf"));
+        let right = fs::read_to_string(&first).unwrap();
+        let both = |text: &str| [&first, &second].map(|file| fs::write(file, text).unwrap());
+        both(&format!("{right}\n[global]\nkerberos method = system keytab\n"));
+        files1.run("net ads keytab create --machine-pass");
+        self.assert_unprotected(&["the newest key in the keytab of FILES differs"]);
+        assert!(!self.standby_accepts_a_ticket());
+        fs::copy(files1.path("/etc/krb5.keytab"), files2.path("/etc/krb5.keytab")).unwrap();
+        self.repair();
+        both(&right);
+        self.repair();
+    }
+
+    fn other_builtin_ids_are_named(&self) {
+        let [files1, files2, _] = &self.machines;
+        files1.run("net sam createbuiltingroup Users || wbinfo --sid-to-gid S-1-5-32-545");
+        files2.run("net groupmap delete sid=S-1-5-32-545; net cache flush");
+        files2.run("wbinfo --allocate-gid && net sam createbuiltingroup Users && net cache flush");
+        self.assert_unprotected(&[r"the gid of BUILTIN\Users differs"]);
         self.repair();
     }
 

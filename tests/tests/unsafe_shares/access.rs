@@ -29,6 +29,22 @@ async fn a_rule_on_one_server_of_the_pair_ends_the_green_status() {
     }
 }
 
+/// The control is the same line on both servers. No client uses the include, and another one follows it.
+#[test(EverySamba, Long)]
+async fn other_locking_or_an_include_for_one_user_on_one_server_ends_the_green_status() {
+    let mut cluster = start_cluster().await;
+    cluster.wait_for_protection(0).await.unwrap();
+    let dir = cluster.site().dir().to_owned();
+    make_file(&dir.join("user.bin"), "admin users = bin\n");
+    let includes = format!("include = {0}/user.%U\ninclude = {0}/missing", dir.display());
+    for (lines, text) in [("posix locking = no", "the locking of share"), (&includes, "user.%U")] {
+        cluster.smbd(0).configure(&format!("[{SHARE}]\n{lines}\n")).unwrap();
+        assert!(!cluster.wait_for_warning(0, text).await.unwrap().is_protected);
+        cluster.smbd(1).configure(&format!("[{SHARE}]\n{lines}\n")).unwrap();
+        cluster.wait_for_protection(0).await.unwrap();
+    }
+}
+
 #[test(Samba, Long)]
 async fn the_acl_of_a_share_on_one_of_the_separate_servers_ends_the_green_status() {
     let mut cluster = Cluster::start(separate()).await.unwrap();

@@ -10,6 +10,7 @@ use proto::pb::ops::v1::Facts;
 use samba::CommandError;
 use samba::config::{SambaConfig, ShareSection};
 use samba::identity::Tools;
+use shim_protocol::paths::{component_matches, fixed_part};
 use statedb::ShareName;
 use support::error_chain::chain;
 use support::health_warning::{Kind, Topic};
@@ -32,6 +33,21 @@ const ACL: Kind = Kind {
     ..RULES
 };
 
+/// This ends the green status, but lets each server be drained in turn to change an option.
+const LOCKS: Kind = Kind {
+    topic: Topic::Untried,
+    what: "the locking of share",
+    advice: "a failover would change whom a lock keeps out, so make it the same on all file servers",
+    ..RULES
+};
+const INCLUDES: Kind = Kind {
+    topic: Topic::Untried,
+    what: "what smb.conf includes for some clients",
+    advice: "these files may have access rules, so make them the same on all file servers",
+    is_of_shares: false,
+    ..RULES
+};
+
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// The rules in `smb.conf`, and in the local files to which it refers. Names of users appear only as
@@ -39,12 +55,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 pub(super) fn rules(config: &SambaConfig, protected: &[&ShareSection]) -> Facts {
     let groups = local_groups(&fs::read_to_string("/etc/group").unwrap_or_default());
     let map = config.logon_options.iter().find(|(option, _)| *option == "username map");
-    let map = map.and_then(|(_, file)| fs::read(file).ok()).map(|text| {
-        let text = String::from_utf8_lossy(&text);
-        let rules =
-            text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(['#', ';']));
-        format!("a username map with the checksum {:08x}\n", checksum(rules))
-    });
+    let map = map.and_then(|(_, file)| rules_in(file.as_ref()));
+    let map = map.map(|checksum| format!("a username map with the checksum {checksum:08x}\n"));
     RULES.facts(protected.iter().map(|share| {
         let members = share.named_groups().into_iter().filter_map(|name| {
             Some(format!("members of {name} in /etc/group with the checksum {:08x}\n", groups.get(name)?))
@@ -52,6 +64,50 @@ pub(super) fn rules(config: &SambaConfig, protected: &[&ShareSection]) -> Facts 
         let lines = [share.access_rules.clone()].into_iter().chain(members).chain(map.clone());
         (&share.name, String::from_iter(lines))
     }))
+}
+
+pub(super) fn locks(protected: &[&ShareSection]) -> Facts {
+    LOCKS.facts(protected.iter().map(|share| (&share.name, &share.lock_rules)))
+}
+
+/// The includes for some clients, with a checksum of the files that each can name. A variable in a directory's
+/// name is not followed, because that could mount every user's home.
+fn includes(config: &SambaConfig, smb_conf: &Path) -> Facts {
+    let describe = |template: &Path| {
+        let directory = fixed_part(template);
+        let pattern = template.strip_prefix(directory).ok()?.to_str()?;
+        if pattern.contains('/') {
+            return Some(format!("include = …/{pattern}\n"));
+        }
+        let paths = fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
+        let named = paths.filter(|path| path != smb_conf && may_name(pattern, path) && path.is_file());
+        let files =
+            BTreeMap::from_iter(named.map(|path| (path.file_name().map(ToOwned::to_owned), rules_in(&path))));
+        let checksum = crc32fast::hash(format!("{files:?}").as_bytes());
+        (!files.is_empty())
+            .then(|| format!("include = …/{pattern}, whose files have the checksum {checksum:08x}\n"))
+    };
+    INCLUDES.facts([("", String::from_iter(config.client_includes().filter_map(describe)))])
+}
+
+/// Whether `pattern` can expand to the name of `file`. Copies that editors and packages leave do not count.
+fn may_name(pattern: &str, file: &Path) -> bool {
+    const COPIES: [&str; 8] = ["~", ".bak", ".old", ".orig", ".rpm", ".dpkg-", ".ucf-", ".before-holdfast"];
+    let name = file.file_name().unwrap_or_default();
+    let ending = pattern.rsplit_once('%').and_then(|(_, variable)| variable.get(1..)).unwrap_or_default();
+    let text = name.to_string_lossy();
+    component_matches(name, pattern.as_ref())
+        && text.ends_with(ending)
+        && !COPIES.iter().any(|mark| text.contains(mark) && !pattern.contains(mark))
+}
+
+/// The checksum of a file without its comments and empty lines.
+fn rules_in(file: &Path) -> Option<u32> {
+    let text = fs::read(file).ok()?;
+    let text = String::from_utf8_lossy(&text);
+    Some(checksum(
+        text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(['#', ';'])),
+    ))
 }
 
 /// The checksum of the members of each group in group(5).
@@ -69,7 +125,7 @@ fn checksum<'a>(lines: impl Iterator<Item = &'a str>) -> u32 {
     crc32fast::hash(Vec::from_iter(lines).join("\n").as_bytes())
 }
 
-/// Starts the probe for the ACLs of the shares. Only separate servers have a `share_info.tdb` each.
+/// Starts the probes for the includes and for the ACLs of the shares.
 pub(super) fn start(
     tools: &Tools,
     smb_conf: &Path,
@@ -77,6 +133,12 @@ pub(super) fn start(
     context: &Context,
     stop: &CancellationToken,
 ) {
+    let (of_shares, own_file) = (Arc::clone(shares), smb_conf.to_owned());
+    context.survey.start(Topic::Untried, INTERVAL, stop, move || Found {
+        facts: vec![includes(&of_shares.config(), &own_file)],
+        ..Found::default()
+    });
+    // Only separate servers have a `share_info.tdb` each.
     if shares.config().clustering.is_some() {
         return;
     }
@@ -116,4 +178,17 @@ fn only_the_members_of_a_group_count() {
     let staff = |line| local_groups(line)["staff"];
     assert_eq!(staff("staff:x:50:ann,bob"), staff("Staff:*:51:bob,ann"));
     assert_ne!(staff("staff:x:50:ann,bob"), staff("staff:x:50:ann"));
+}
+
+#[test]
+fn an_include_names_the_files_that_fit_its_pattern() {
+    for (pattern, file, expected) in [
+        ("%U.conf", "ann.conf", true),
+        ("%U.conf", "lmhosts", false),
+        ("smb.conf.%m", "smb.conf.pc1", true),
+        ("smb.conf.%m", "smb.conf.ucf-dist", false),
+        ("user-%U.conf", "ann.conf", false),
+    ] {
+        assert_eq!(may_name(pattern, file.as_ref()), expected, "{pattern}, {file}");
+    }
 }

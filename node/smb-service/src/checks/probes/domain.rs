@@ -2,7 +2,7 @@
 //! other nodes.
 
 use std::fs;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use chrono::DateTime;
 use proto::pb::ops::v1::Finding;
@@ -30,6 +30,27 @@ pub(super) const ID_MAPPING: Kind = Kind {
     ..MACHINE_PASSWORD
 };
 
+const KEYTAB: Kind = Kind {
+    what: "the newest key in the keytab of",
+    advice: "copy the keytab from the node with the newer one, as docs/operating/active-directory.md says",
+    ..MACHINE_PASSWORD
+};
+const BUILTIN_IDS: Kind = Kind {
+    what: "the gid of",
+    advice: "copy the id mappings, as docs/operating/active-directory.md says",
+    ..MACHINE_PASSWORD
+};
+
+/// The groups that Samba gives a gid at the first logon (MS-DTYP 2.4.2.4). ACLs often name them.
+const BUILTIN_GROUPS: [(&str, &str); 3] = [
+    (r"BUILTIN\Administrators", "S-1-5-32-544"),
+    (r"BUILTIN\Users", "S-1-5-32-545"),
+    (r"BUILTIN\Guests", "S-1-5-32-546"),
+];
+
+/// How often the machine password is tried. The domain controller logs each attempt.
+const PASSWORD_INTERVAL: Duration = Duration::from_secs(30);
+
 /// The RID of the group Domain Users, which every domain has (MS-DTYP 2.4.2.4).
 const DOMAIN_USERS: u32 = 513;
 
@@ -47,6 +68,8 @@ pub(super) struct Member {
     /// The ids that winbindd last returned. They are reused if a lookup times out, so that a mismatch between
     /// nodes stays visible.
     ids: Ids,
+    /// When the machine password was last tried, and whether it was refused.
+    password_tried: Option<(Instant, bool)>,
 }
 
 /// The Unix ids to which [`ADMINISTRATOR`] and [`DOMAIN_USERS`] are mapped, if they are mapped.
@@ -58,7 +81,7 @@ struct Ids {
 
 impl Member {
     pub(super) fn new(tools: Tools, has_dfs: bool) -> Self {
-        Self { tools, has_dfs, domain_sid: None, ids: Ids::default() }
+        Self { tools, has_dfs, domain_sid: None, ids: Ids::default(), password_tried: None }
     }
 
     pub(super) fn probe(&mut self, config: &SambaConfig, checks: &Checks) -> Found {
@@ -67,7 +90,7 @@ impl Member {
             return Found::default();
         };
         let began_at = Instant::now();
-        let failure = logon(&self.tools);
+        let failure = logon(&self.tools).or_else(|| self.refused_password(domain));
         let known_sid = self.domain_sid.take();
         if failure.is_none() {
             self.domain_sid = known_sid.or_else(|| self.tools.domain_sid().ok());
@@ -91,11 +114,32 @@ impl Member {
         // ranges on demand, and because old ids stay cached.
         let gid = gid.map(|gid| ("of the group Domain Users", gid.to_string()));
         found.facts.push(ID_MAPPING.facts([("in smb.conf", domain.idmap.clone())].into_iter().chain(gid)));
+        if let Some(Ok(version)) =
+            domain.keytab.as_ref().map(|keytab| self.tools.newest_key(keytab, &domain.account))
+        {
+            let value = version.map_or_else(|| "none".to_owned(), |version| format!("version {version}"));
+            found.facts.push(KEYTAB.facts([(&domain.account, value)]));
+        }
         // Under CTDB, all nodes share the machine password and the allocated ids, so neither needs a check.
         if config.clustering.is_none() {
             self.own_databases(config, domain, &mut found);
         }
         found
+    }
+
+    fn refused_password(&mut self, domain: &Domain) -> Option<Finding> {
+        if !domain.has_kerberos {
+            return None;
+        }
+        self.password_tried.take_if(|(at, _)| at.elapsed() >= PASSWORD_INTERVAL);
+        let try_password = || (Instant::now(), self.tools.is_password_refused());
+        let (_, is_refused) = *self.password_tried.get_or_insert_with(try_password);
+        is_refused.then(|| {
+            Topic::Domain.finding(format!(
+                "the domain refuses the password of the machine account {}, so new logons fail: see `net ads testjoin`, and docs/operating/active-directory.md",
+                domain.account
+            ))
+        })
     }
 
     fn newest_ids(&mut self) -> Ids {
@@ -113,6 +157,10 @@ impl Member {
                 "the users of {name} get their uids from the idmap backend tdb, so each node gives a user another uid: set \"idmap config {name} : backend\" to rid or ad, as docs/operating/active-directory.md says"
             );
             found.findings.push(Topic::Identity.finding(text));
+        }
+        if self.domain_sid.is_some() {
+            let gid_of = |(name, sid)| Some((name, self.tools.gid(sid).ok()??));
+            found.facts.push(BUILTIN_IDS.facts(BUILTIN_GROUPS.into_iter().filter_map(gid_of)));
         }
         if domain.changes_password && !self.has_dfs {
             let text = "winbindd will change the machine password, after which logons fail on the other nodes: set \"machine password timeout = 0\", and restart winbindd";
