@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::config::{Domain, Keytab};
-use crate::process::{self, CommandError};
+use crate::process::{self, CommandError, Printed};
 use crate::tdb::{LibtdbError, Tdb, TdbFile};
 
 /// The timeout for running one of Samba's tools. A run usually takes tens of milliseconds, or seconds if
@@ -18,8 +18,13 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const RESTRICTIONS: [&str; 2] = ["Workstations", "Logon hours"];
 
 /// What `net ads testjoin` prints if the password is wrong, or the account is gone.
-const REFUSALS: [&str; 4] =
-    ["LDAP_INVALID_CREDENTIALS", "logon is invalid", "Preauthentication failed", "formed account name"];
+const REFUSALS: [&str; 5] = [
+    "LDAP_INVALID_CREDENTIALS",
+    "logon is invalid",
+    "Preauthentication failed",
+    "formed account name",
+    "Client not found",
+];
 
 /// The command-line tools of one Samba installation. Each method blocks while its tool runs.
 #[derive(Clone, Debug)]
@@ -158,8 +163,14 @@ impl Tools {
     /// secure channel of another server with the same account.
     #[must_use]
     pub fn is_password_refused(&self) -> bool {
-        let tested = self.ask("net", &["ads", "testjoin", "--use-kerberos=required"]);
-        matches!(tested, Err(CommandError::Failed { stderr, .. }) if REFUSALS.iter().any(|it| stderr.contains(it)))
+        let mut test = self.command("net", &["ads", "testjoin", "--use-kerberos=required"]);
+        // Samba 4.17 falls back to NTLM and succeeds, because that accepts the previous password for an hour.
+        match process::printed(&mut test, TIMEOUT) {
+            Ok(Printed { stderr, .. }) | Err(CommandError::Failed { stderr, .. }) => {
+                REFUSALS.iter().any(|refusal| stderr.contains(refusal))
+            }
+            Err(_) => false,
+        }
     }
 
     /// The version of the newest key of `account` in `keytab`. Returns `None` if there is no such key or file.
@@ -213,8 +224,13 @@ impl Tools {
     }
 
     fn ask(&self, tool: &str, arguments: &[&str]) -> Result<String, CommandError> {
+        process::output(&mut self.command(tool, arguments), TIMEOUT)
+    }
+
+    fn command(&self, tool: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(self.directory.join(tool));
-        process::output(command.args(arguments).arg("--configfile").arg(&self.smb_conf), TIMEOUT)
+        command.args(arguments).arg("--configfile").arg(&self.smb_conf);
+        command
     }
 }
 

@@ -212,7 +212,8 @@ impl Domain {
     /// Both servers still have the same password, and winbindd keeps its connection.
     fn a_reset_account_is_named(&self) {
         self.dc.run("samba-tool user setpassword 'FILES$' --newpassword Other-1234");
-        self.assert_unprotected(&["the domain refuses the password of the machine account FILES"]);
+        // The servers notice it one after the other.
+        self.assert_unprotected(&["the domain refuses the password of the machine account", "WOULD FAIL"]);
         assert!(!self.standby_accepts_a_ticket());
         let join = format!("{PASSWORD} net ads join -U Administrator --no-dns-updates");
         self.machines[0].run(&format!("{join} && systemctl restart winbind"));
@@ -235,8 +236,7 @@ impl Domain {
     }
 
     fn other_builtin_ids_are_named(&self) {
-        let [files1, files2, _] = &self.machines;
-        files1.run("net sam createbuiltingroup Users || wbinfo --sid-to-gid S-1-5-32-545");
+        let files2 = &self.machines[1];
         files2.run("net groupmap delete sid=S-1-5-32-545; net cache flush");
         files2.run("wbinfo --allocate-gid && net sam createbuiltingroup Users && net cache flush");
         self.assert_unprotected(&[r"the gid of BUILTIN\Users differs"]);

@@ -136,7 +136,7 @@ impl Member {
         let (_, is_refused) = *self.password_tried.get_or_insert_with(try_password);
         is_refused.then(|| {
             Topic::Domain.finding(format!(
-                "the domain refuses the password of the machine account {}, so new logons fail: see `net ads testjoin`, and docs/operating/active-directory.md",
+                "the domain refuses the password of the machine account {}, so new logons fail: see `wbinfo --check-secret`, and docs/operating/active-directory.md",
                 domain.account
             ))
         })
