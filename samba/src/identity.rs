@@ -173,7 +173,8 @@ impl Tools {
         }
     }
 
-    /// The version of the newest key of `account` in `keytab`. Returns `None` if there is no such key or file.
+    /// The version of the newest key of `account` in `keytab`. Returns `None` if there is no such key or
+    /// file.
     ///
     /// # Errors
     ///

@@ -71,8 +71,8 @@ impl Storage {
     }
 
     /// A program can write and exit between two searches, and the kernel would keep its data for half a
-    /// minute. Nor does the cluster learn of a program that begins while this node is cut off. A sync does not
-    /// reach the buffers of a FUSE client, but `ceph-fuse` writes a file back when it is closed.
+    /// minute. Nor does the cluster learn of a program that begins while this node is cut off. A sync does
+    /// not reach the buffers of a FUSE client, but `ceph-fuse` writes a file back when it is closed.
     async fn sync_for_unseen_programs(&self) {
         while self.time_for_bystanders().is_some() && !self.mounts.points.is_empty() {
             sleep(INTERVAL).await;

@@ -1,7 +1,7 @@
 //! The `include` lines that give some clients options of their own.
 //!
-//! testparm prints only the last `include` of each section, and puts nothing in the place of `%U` or `%m`. Its
-//! debug messages have each line as it was written.
+//! testparm prints only the last `include` of each section, and puts nothing in the place of `%U` or `%m`.
+//! Its debug messages have each line as it was written.
 
 use std::collections::BTreeSet;
 use std::path::Path;

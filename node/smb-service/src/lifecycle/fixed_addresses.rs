@@ -1,8 +1,8 @@
 //! Tells this machine's fixed addresses from those that keepalived, Pacemaker or CTDB moves.
 //!
-//! A second address in a subnet shows that addresses move. The address at which the other nodes reach this one
-//! cannot. Nor, as a rule, does the first address of a subnet, if it has been there since the sidecar started.
-//! IPv6 is left out, because there a machine gives itself further addresses.
+//! A second address in a subnet shows that addresses move. The address at which the other nodes reach this
+//! one cannot. Nor, as a rule, does the first address of a subnet, if it has been there since the sidecar
+//! started. IPv6 is left out, because there a machine gives itself further addresses.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, ToSocketAddrs};

@@ -100,7 +100,8 @@ fn inherits_owner(Wanted { conn, directory, name, .. }: &Wanted) -> bool {
 fn reuse_if_unused(handle: Handle, wanted: &Wanted) -> Option<()> {
     let (frame, file) = (Frame::new(), wanted.file()?);
     let (name, _) = wanted.conn.find(&frame, wanted.name.path()).ok()?;
-    // The guard fails if another client has the file. It is opened as root, because the file may lack its ACL.
+    // The guard fails if another client has the file. It is opened as root, because the file may lack its
+    // ACL.
     let guard = sync::as_root(|| deletion::open_exclusively(handle.next(), name)).ok()?;
     let is_unused = guard.file_id() == file && is_empty_file(&guard.name().stat()) && !has_local_writer(guard)
         // Samba will not ask about a file that it cannot see. This cancels a deletion that is due.

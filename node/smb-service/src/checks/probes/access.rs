@@ -70,8 +70,8 @@ pub(super) fn locks(protected: &[&ShareSection]) -> Facts {
     LOCKS.facts(protected.iter().map(|share| (&share.name, &share.lock_rules)))
 }
 
-/// The includes for some clients, with a checksum of the files that each can name. A variable in a directory's
-/// name is not followed, because that could mount every user's home.
+/// The includes for some clients, with a checksum of the files that each can name. A variable in a
+/// directory's name is not followed, because that could mount every user's home.
 fn includes(config: &SambaConfig, smb_conf: &Path) -> Facts {
     let describe = |template: &Path| {
         let directory = fixed_part(template);
