@@ -303,6 +303,11 @@ impl SmbService {
         opens.map(|open| statedb::fnv_1a(&open.description.client_guid.0)).collect()
     }
 
+    /// See `NodeReport.has_moving_addresses`.
+    pub fn has_moving_addresses(&self) -> bool {
+        self.registrar.context.server_addresses.has_moving()
+    }
+
     /// How many opens [`Self::non_durable_opens`] has found a few seconds ago.
     pub fn non_durable_count(&self) -> u64 {
         self.non_durable_count.load(Ordering::Relaxed)

@@ -29,11 +29,21 @@ impl Servers {
     /// Combines the reports. An open may go to any node, so a rule counts if one version of Samba has it.
     pub fn of<'a>(reports: impl IntoIterator<Item = (NodeId, &'a NodeReport)>) -> Self {
         let mut servers = Self::default();
+        let mut do_addresses_move = false;
         for (node, report) in reports {
-            servers.at_fixed_addresses.extend(report.clients_at_fixed_addresses.iter().map(|it| (node, *it)));
+            if !report.is_remote {
+                do_addresses_move |= report.has_moving_addresses;
+                servers
+                    .at_fixed_addresses
+                    .extend(report.clients_at_fixed_addresses.iter().map(|it| (node, *it)));
+            }
             servers.needs_sole_open |= report.needs_sole_open;
             servers.closes_locked_opens |= report.closes_locked_opens;
             servers.refused.extend(report.own_handles.iter().filter(|(_, works)| !**works).map(|(id, _)| id));
+        }
+        // Something else, such as a load balancer, then leads the clients to the nodes.
+        if !do_addresses_move {
+            servers.at_fixed_addresses.clear();
         }
         servers
     }
@@ -186,7 +196,10 @@ mod tests {
             [(OWNER.node, client, FixedAddress), (NodeId(99), client, Dirty), (OWNER.node, !client, Dirty)]
         {
             let report = NodeReport { clients_at_fixed_addresses: vec![client], ..<_>::default() };
-            assert_eq!(Servers::of([(node, &report)]).predict(&dirty, || false), expected);
+            let holder = NodeReport { has_moving_addresses: true, ..<_>::default() };
+            let servers = Servers::of([(node, &report), (NodeId(7), &holder)]);
+            assert_eq!(servers.predict(&dirty, || false), expected);
+            assert_eq!(Servers::of([(node, &report)]).predict(&dirty, || false), Dirty);
         }
     }
 }

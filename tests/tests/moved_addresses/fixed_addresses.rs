@@ -82,6 +82,21 @@ fn a_handle_at_a_fixed_address_is_not_protected_if_another_program_moves_the_add
     });
 }
 
+/// The standby has no second address, so only the other server knows that one moves.
+#[test(Samba, Networks, Long)]
+fn a_handle_at_the_standby_is_not_protected_if_another_program_moves_the_addresses() {
+    on_machines(3, async |machines| {
+        let options = ClusterOptions { smbd: at_all_addresses(), ..pair().on(machines) };
+        let mut cluster = Cluster::start(options).await.unwrap();
+        let (_client, _session, share) = new_client(&cluster, 1).await;
+        let _stays = open_durable(&share, "stays").await;
+        cluster.wait_until("the control", 2, |it| it.is_protected && counts(it) == (1, 1)).await.unwrap();
+
+        machines[0].add_address(Machine::free_address());
+        assert!(!cluster.wait_until("none of one", 2, |it| counts(it) == (0, 1)).await.unwrap().is_protected);
+    });
+}
+
 /// The clients' network is not the cluster's, and the address that moves is in the former.
 #[test(Samba, Networks, Long)]
 fn a_fixed_address_is_recognised_in_a_second_network() {

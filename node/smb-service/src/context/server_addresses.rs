@@ -20,12 +20,20 @@ pub struct ServerAddresses {
     public: Option<Arc<ClusterAddresses>>,
     /// The address at which the other nodes reach this one. `None` if DFS leads the clients to the nodes.
     pub(crate) own: Option<String>,
-    /// The addresses that do not move. Empty unless another program seems to move one.
-    pub(crate) fixed: Mutex<BTreeSet<IpAddr>>,
-    /// The processes that have tree connects. Empty if no address is known to move.
+    /// The machine's addresses, unless Holdfast moves some of them.
+    pub(crate) of_machine: Mutex<MachineAddresses>,
+    /// The processes that have tree connects. Empty if no address is known to move or to be fixed.
     pub(crate) of_processes: Mutex<BTreeMap<u32, Examined>>,
     /// Notified when a client has entered a share.
     pub(crate) entries: Notify,
+}
+
+/// What the place of its addresses shows about a machine.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct MachineAddresses {
+    pub(crate) fixed: BTreeSet<IpAddr>,
+    /// Whether a subnet has a second address, which another program is taken to move.
+    pub(crate) has_second: bool,
 }
 
 /// The connections of one process. `smbd` gives all connections of a client to the same process, even if they
@@ -50,11 +58,15 @@ impl ServerAddresses {
         self.public.as_ref().map(|public| public.moved_here()).unwrap_or_default()
     }
 
-    /// The processes whose client uses a fixed address, although there are addresses that move.
+    pub(crate) fn has_moving(&self) -> bool {
+        !self.public().is_empty() || self.of_machine.lock().has_second
+    }
+
+    /// The processes whose client uses a fixed address.
     pub(crate) fn processes_at_fixed_addresses(&self) -> Vec<u32> {
         let public = self.public();
         let is_public = |address: &IpAddr| public.iter().any(|entry| entry.address == *address);
-        let fixed = self.fixed.lock().clone();
+        let fixed = self.of_machine.lock().fixed.clone();
         let follows = |Examined { addresses, .. }: &Examined| match public.is_empty() {
             true => addresses.as_ref().is_none_or(|all| all.is_disjoint(&fixed)),
             false => addresses.as_ref().is_some_and(|all| all.iter().all(is_public)),

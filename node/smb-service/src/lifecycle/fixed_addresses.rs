@@ -13,6 +13,8 @@ use steering::public_addresses::interface::ipv4_addresses;
 use support::os;
 use support::program::stdout_of;
 
+use crate::context::server_addresses::MachineAddresses;
+
 const CTDB_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What the earlier looks at the machine's addresses have shown.
@@ -31,23 +33,25 @@ impl FixedAddresses {
         Self { own, resolved: None, lasting: None, last: Vec::new() }
     }
 
-    /// Returns the fixed addresses, or none if no address seems to move.
-    pub(crate) async fn look(&mut self) -> BTreeSet<IpAddr> {
+    pub(crate) async fn look(&mut self) -> MachineAddresses {
         let (own, resolved) = (self.own.clone(), self.resolved);
         let resolve = move || resolved.or_else(|| Some(own.to_socket_addrs().ok()?.next()?.ip()));
         let all;
         (self.resolved, all) = os::run_detached(move || (resolve(), ipv4_addresses())).await;
-        let Ok(all) = all else { return BTreeSet::new() };
+        let Ok(all) = all else { return MachineAddresses::default() };
         let present = BTreeSet::from_iter(all.iter().map(IpNet::addr));
         let lasting = self.lasting.get_or_insert_with(|| present.clone());
         lasting.retain(|address| present.contains(address));
         // CTDB often has a subnet to itself, so that its addresses come first there.
-        if all != self.last && has_second(&all) {
+        if all != self.last && all.len() > 1 {
             let printed = stdout_of(&["ctdb", "-X", "ip"], "", CTDB_TIMEOUT).await.unwrap_or_default();
             printed.split('|').flat_map(str::parse).for_each(|moving: IpAddr| _ = lasting.remove(&moving));
         }
         self.last = all;
-        fixed_of(&self.last, self.resolved, lasting)
+        MachineAddresses {
+            fixed: fixed_of(&self.last, self.resolved, lasting),
+            has_second: has_second(&self.last),
+        }
     }
 }
 
@@ -57,9 +61,6 @@ fn has_second(all: &[IpNet]) -> bool {
 }
 
 fn fixed_of(all: &[IpNet], own: Option<IpAddr>, lasting: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
-    if !has_second(all) {
-        return BTreeSet::new();
-    }
     let has_subnet = |it: &&IpNet| it.prefix_len() < it.max_prefix_len();
     let first_of = |subnet: &IpNet| match own.filter(|own| subnet.contains(own)) {
         Some(own) => Some(own),
@@ -70,9 +71,9 @@ fn fixed_of(all: &[IpNet], own: Option<IpAddr>, lasting: &BTreeSet<IpAddr>) -> B
 }
 
 #[test]
-fn the_first_lasting_address_of_each_subnet_is_fixed_once_a_subnet_has_a_second() {
+fn the_first_lasting_address_of_each_subnet_is_fixed() {
     for (all, arrived, expected) in [
-        ("10.0.0.1/24 10.0.1.1/24", "", ""),
+        ("10.0.0.1/24 10.0.1.1/24", "", "10.0.0.1 10.0.1.1"),
         ("10.0.0.1/24 10.0.0.9/32", "", "10.0.0.1"),
         ("10.0.0.9/24 10.0.0.1/24", "", "10.0.0.1"),
         ("10.0.0.1/24 10.0.1.1/24 10.0.1.9/24 10.0.2.1/24", "", "10.0.0.1 10.0.1.1 10.0.2.1"),

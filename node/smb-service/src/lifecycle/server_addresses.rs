@@ -33,10 +33,10 @@ pub(crate) async fn run(registrar: Arc<Registrar>) {
         let began_at = Instant::now();
         let (running, has_public) = (registrar.running(), !known.public().is_empty());
         if let Some(search) = search.as_mut().filter(|_| !has_public) {
-            *known.fixed.lock() = search.look().await;
+            *known.of_machine.lock() = search.look().await;
         }
         let mut changed = match running {
-            Some(running) if has_public || !known.fixed.lock().is_empty() => {
+            Some(running) if has_public || !known.of_machine.lock().fixed.is_empty() => {
                 running.gate.tree_connects().ids()
             }
             _ => TreeIds::new(),
