@@ -130,7 +130,7 @@ pub(super) fn open_reused(fsp: Fsp, how: &OpenHow, open: impl Fn(&OpenHow) -> c_
     let flags = how.flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_TRUNC) | libc::O_NOFOLLOW;
     let how = OpenHow { flags, mode: 0, ..*how };
     let mut fd = open(&how);
-    // Whoever makes a file may write it, whatever its mode. But a module would keep root's credentials.
+    // A file's creator may write it regardless of its mode. But a module would keep root's credentials.
     if fd == -1 && errno() == libc::EACCES && !fsp.conn().bypasses_kernel() {
         fd = sync::as_root(|| open(&how));
     }
