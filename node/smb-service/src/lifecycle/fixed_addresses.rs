@@ -17,6 +17,9 @@ use crate::context::server_addresses::MachineAddresses;
 
 const CTDB_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How often `ctdb` is tried after each change of the addresses.
+const CTDB_ATTEMPTS: u32 = 5;
+
 /// What the earlier looks at the machine's addresses have shown.
 pub(crate) struct FixedAddresses {
     /// The node's address in the cluster, with its port.
@@ -26,11 +29,12 @@ pub(crate) struct FixedAddresses {
     lasting: Option<BTreeSet<IpAddr>>,
     /// The addresses of the last look.
     last: Vec<IpNet>,
+    ctdb_attempts_left: u32,
 }
 
 impl FixedAddresses {
     pub(crate) fn new(own: String) -> Self {
-        Self { own, resolved: None, lasting: None, last: Vec::new() }
+        Self { own, resolved: None, lasting: None, last: Vec::new(), ctdb_attempts_left: 0 }
     }
 
     pub(crate) async fn look(&mut self) -> MachineAddresses {
@@ -39,25 +43,39 @@ impl FixedAddresses {
         let all;
         (self.resolved, all) = os::run_detached(move || (resolve(), ipv4_addresses())).await;
         let Ok(all) = all else { return MachineAddresses::default() };
+        let has_second = has_second(&all);
+        let all = Vec::from_iter(all.into_iter().map(|(_, network)| network));
         let present = BTreeSet::from_iter(all.iter().map(IpNet::addr));
         let lasting = self.lasting.get_or_insert_with(|| present.clone());
         lasting.retain(|address| present.contains(address));
-        // CTDB often has a subnet to itself, so that its addresses come first there.
         if all != self.last && all.len() > 1 {
-            let printed = stdout_of(&["ctdb", "-X", "ip"], "", CTDB_TIMEOUT).await.unwrap_or_default();
-            printed.split('|').flat_map(str::parse).for_each(|moving: IpAddr| _ = lasting.remove(&moving));
+            self.ctdb_attempts_left = CTDB_ATTEMPTS;
+        }
+        // CTDB often has a subnet to itself, so that its addresses come first there.
+        if self.ctdb_attempts_left > 0 {
+            self.ctdb_attempts_left -= 1;
+            if let Ok(printed) = stdout_of(&["ctdb", "-X", "ip"], "", CTDB_TIMEOUT).await {
+                self.ctdb_attempts_left = 0;
+                printed
+                    .split('|')
+                    .flat_map(str::parse)
+                    .for_each(|moving: IpAddr| _ = lasting.remove(&moving));
+            }
         }
         self.last = all;
-        MachineAddresses {
-            fixed: fixed_of(&self.last, self.resolved, lasting),
-            has_second: has_second(&self.last),
-        }
+        MachineAddresses { fixed: fixed_of(&self.last, self.resolved, lasting), has_second }
     }
 }
 
-fn has_second(all: &[IpNet]) -> bool {
-    all.iter()
-        .any(|first| all.iter().any(|other| other.addr() != first.addr() && first.contains(&other.addr())))
+/// Two interfaces in one subnet, as for iSCSI's multipath, do not count.
+fn has_second(all: &[(String, IpNet)]) -> bool {
+    all.iter().any(|(name, first)| {
+        all.iter().any(|(other_name, other)| {
+            other.addr() != first.addr()
+                && first.contains(&other.addr())
+                && (other_name == name || other.prefix_len() == other.max_prefix_len())
+        })
+    })
 }
 
 fn fixed_of(all: &[IpNet], own: Option<IpAddr>, lasting: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
@@ -84,5 +102,16 @@ fn the_first_lasting_address_of_each_subnet_is_fixed() {
         let lasting = networks.iter().map(IpNet::addr).filter(|it| it.to_string() != arrived).collect();
         let fixed = fixed_of(&networks, "10.0.0.1".parse().ok(), &lasting);
         assert_eq!(Vec::from_iter(fixed.iter().map(IpAddr::to_string)).join(" "), expected, "{all}");
+    }
+}
+
+#[test]
+fn a_second_interface_in_a_subnet_shows_no_address_that_moves() {
+    for (name, other, expected) in
+        [("eth0", "10.0.0.9/24", true), ("vrrp.1", "10.0.0.9/32", true), ("eth1", "10.0.0.9/24", false)]
+    {
+        let all =
+            [("eth0", "10.0.0.1/24"), (name, other)].map(|(name, it)| (name.into(), it.parse().unwrap()));
+        assert_eq!(has_second(&all), expected, "{name}");
     }
 }
