@@ -31,8 +31,6 @@ const QUICK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for a full run of testparm, which is slow if there are thousands of registry shares.
 const TESTPARM_TIMEOUT: Duration = Duration::from_secs(300);
 
-const WITHOUT_REGISTRY_SHARES: &str = "--option=registry shares=no";
-
 /// The options that a share needs for durable handles.
 const NEEDED: [(&str, bool); 1] = [("durable handles", true)];
 
@@ -329,8 +327,7 @@ impl SambaConfig {
     /// [`ConfigError::Testparm`] if `testparm` fails, [`ConfigError::Wrong`] if a global option prevents
     /// durable handles.
     pub fn read(testparm: &Path, smb_conf: &Path) -> Result<Self, ConfigError> {
-        let printed = run_testparm(testparm, smb_conf, &[], TESTPARM_TIMEOUT)?;
-        Self::parse(includes::add_to(printed, testparm, smb_conf)?, smb_conf)
+        Self::read_with(testparm, smb_conf, &[], TESTPARM_TIMEOUT)
     }
 
     /// Like [`Self::read`], but quick, because it leaves out the shares of the registry.
@@ -339,8 +336,21 @@ impl SambaConfig {
     ///
     /// As for [`Self::read`].
     pub fn read_quickly(testparm: &Path, smb_conf: &Path) -> Result<Self, ConfigError> {
-        let printed = run_testparm(testparm, smb_conf, &[WITHOUT_REGISTRY_SHARES], QUICK_TIMEOUT)?;
-        Self::parse(includes::add_to(printed, testparm, smb_conf)?, smb_conf)
+        Self::read_with(testparm, smb_conf, &["--option=registry shares=no"], QUICK_TIMEOUT)
+    }
+
+    fn read_with(
+        testparm: &Path,
+        smb_conf: &Path,
+        more: &[&str],
+        timeout: Duration,
+    ) -> Result<Self, ConfigError> {
+        let mut printed = run_testparm(testparm, smb_conf, more, timeout)?.stdout;
+        if includes::has_any(&printed) {
+            let debugged = run_testparm(testparm, smb_conf, &[more, &["--debuglevel=4"]].concat(), timeout)?;
+            printed += &includes::comments(&debugged.stderr, smb_conf);
+        }
+        Self::parse(printed, smb_conf)
     }
 
     /// Fills in the defaults that are compiled into `smbd`, by running `smbd -b`.
@@ -489,10 +499,10 @@ fn run_testparm(
     smb_conf: &Path,
     more: &[&str],
     timeout: Duration,
-) -> Result<String, CommandError> {
+) -> Result<process::Printed, CommandError> {
     // Without `--skip-logic-checks`, testparm fails on some combinations of options that smbd accepts.
     let options = ["--suppress-prompt", "--verbose", "--skip-logic-checks"];
-    process::output(Command::new(testparm).args(options).args(more).arg(smb_conf), timeout)
+    process::printed(Command::new(testparm).args(options).args(more).arg(smb_conf), timeout)
 }
 
 /// The output of testparm. `[global]` lists all parameters. The section of a share lists only the parameters

@@ -20,7 +20,7 @@ impl SambaConfig {
     /// As for [`Self::read`].
     pub fn read_with_local_registry(testparm: &Path, smb_conf: &Path) -> Result<Self, ConfigError> {
         let option = format!("--option={CLUSTERED_REGISTRY}=no");
-        Self::parse(run_testparm(testparm, smb_conf, &[&option], TESTPARM_TIMEOUT)?, smb_conf)
+        Self::parse(run_testparm(testparm, smb_conf, &[&option], TESTPARM_TIMEOUT)?.stdout, smb_conf)
     }
 
     /// Names the sections and options in which `other` differs, except for the `expected` options. The values

@@ -37,7 +37,7 @@ async fn other_locking_or_an_include_for_one_user_on_one_server_ends_the_green_s
     let dir = cluster.site().dir().to_owned();
     make_file(&dir.join("user.bin"), "admin users = bin\n");
     let includes = format!("include = {0}/user.%U\ninclude = {0}/missing", dir.display());
-    for (lines, text) in [("posix locking = no", "the locking of share"), (&includes, "user.%U")] {
+    for (lines, text) in [("posix locking = no", "the locking of share"), (&includes, "user.bin")] {
         cluster.smbd(0).configure(&format!("[{SHARE}]\n{lines}\n")).unwrap();
         assert!(!cluster.wait_for_warning(0, text).await.unwrap().is_protected);
         cluster.smbd(1).configure(&format!("[{SHARE}]\n{lines}\n")).unwrap();

@@ -258,7 +258,7 @@ fn facts_of_options(
         PATH_VARIABLES.facts(protected.iter().map(|share| (&share.name, variables_in_path(share)))),
         UNTRIED_OPTIONS.facts(protected.iter().map(|share| (&share.name, &share.untried_options))),
     ];
-    facts.extend([access::rules(config, protected), access::locks(protected)]);
+    facts.extend([access::rules(config, protected), access::locks(protected), access::includes(config)]);
     facts.extend(pam_rules(config));
     facts
 }

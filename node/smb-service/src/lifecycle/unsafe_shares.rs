@@ -54,8 +54,9 @@ async fn examine(smbd: &Incarnation) {
 /// Names the first share that the nodes of a Samba cluster cannot serve at once.
 fn about_coherence(smbd: &Incarnation, mounts: &Mounts) -> Option<Finding> {
     let shares = &smbd.opens.smbd.shares;
-    shares.config().shares.iter().find_map(|section| {
-        if !shares.is_offered(section) || section.bypasses_kernel() || section.is_read_only {
+    let config = shares.config();
+    config.shares.iter().find_map(|section| {
+        if !shares.is_offered(section) || section.bypasses_kernel() || config.is_read_only_for_all(section) {
             return None;
         }
         let directory = section.fixed_directory()?;

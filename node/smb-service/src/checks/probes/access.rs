@@ -10,7 +10,6 @@ use proto::pb::ops::v1::Facts;
 use samba::CommandError;
 use samba::config::{SambaConfig, ShareSection};
 use samba::identity::Tools;
-use shim_protocol::paths::{component_matches, fixed_part};
 use statedb::ShareName;
 use support::error_chain::chain;
 use support::health_warning::{Kind, Topic};
@@ -70,35 +69,15 @@ pub(super) fn locks(protected: &[&ShareSection]) -> Facts {
     LOCKS.facts(protected.iter().map(|share| (&share.name, &share.lock_rules)))
 }
 
-/// The includes for some clients, with a checksum of the files that each can name. A variable in a
-/// directory's name is not followed, because that could mount every user's home.
-fn includes(config: &SambaConfig, smb_conf: &Path) -> Facts {
-    let describe = |template: &Path| {
-        let directory = fixed_part(template);
-        let pattern = template.strip_prefix(directory).ok()?.to_str()?;
-        if pattern.contains('/') {
-            return Some(format!("include = …/{pattern}\n"));
-        }
-        let paths = fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
-        let named = paths.filter(|path| path != smb_conf && may_name(pattern, path) && path.is_file());
-        let files =
-            BTreeMap::from_iter(named.map(|path| (path.file_name().map(ToOwned::to_owned), rules_in(&path))));
-        let checksum = crc32fast::hash(format!("{files:?}").as_bytes());
-        (!files.is_empty())
-            .then(|| format!("include = …/{pattern}, whose files have the checksum {checksum:08x}\n"))
+/// The files that are included for some clients. A long list is replaced by its checksum.
+pub(super) fn includes(config: &SambaConfig) -> Facts {
+    const NAMED_MAX: usize = 50;
+    let files = Vec::from_iter(config.client_includes());
+    let value = match files.len() {
+        ..=NAMED_MAX => files.join("\n"),
+        len => format!("{len} files with the checksum {:08x}", checksum(files.into_iter())),
     };
-    INCLUDES.facts([("", String::from_iter(config.client_includes().filter_map(describe)))])
-}
-
-/// Whether `pattern` can expand to the name of `file`. Copies that editors and packages leave do not count.
-fn may_name(pattern: &str, file: &Path) -> bool {
-    const COPIES: [&str; 8] = ["~", ".bak", ".old", ".orig", ".rpm", ".dpkg-", ".ucf-", ".before-holdfast"];
-    let name = file.file_name().unwrap_or_default();
-    let ending = pattern.rsplit_once('%').and_then(|(_, variable)| variable.get(1..)).unwrap_or_default();
-    let text = name.to_string_lossy();
-    component_matches(name, pattern.as_ref())
-        && text.ends_with(ending)
-        && !COPIES.iter().any(|mark| text.contains(mark) && !pattern.contains(mark))
+    INCLUDES.facts([("", value + "\n")])
 }
 
 /// The checksum of a file without its comments and empty lines.
@@ -125,7 +104,7 @@ fn checksum<'a>(lines: impl Iterator<Item = &'a str>) -> u32 {
     crc32fast::hash(Vec::from_iter(lines).join("\n").as_bytes())
 }
 
-/// Starts the probes for the includes and for the ACLs of the shares.
+/// Starts the probe for the ACLs of the shares. Only separate servers have a `share_info.tdb` each.
 pub(super) fn start(
     tools: &Tools,
     smb_conf: &Path,
@@ -133,12 +112,6 @@ pub(super) fn start(
     context: &Context,
     stop: &CancellationToken,
 ) {
-    let (of_shares, own_file) = (Arc::clone(shares), smb_conf.to_owned());
-    context.survey.start(Topic::Untried, INTERVAL, stop, move || Found {
-        facts: vec![includes(&of_shares.config(), &own_file)],
-        ..Found::default()
-    });
-    // Only separate servers have a `share_info.tdb` each.
     if shares.config().clustering.is_some() {
         return;
     }
@@ -178,17 +151,4 @@ fn only_the_members_of_a_group_count() {
     let staff = |line| local_groups(line)["staff"];
     assert_eq!(staff("staff:x:50:ann,bob"), staff("Staff:*:51:bob,ann"));
     assert_ne!(staff("staff:x:50:ann,bob"), staff("staff:x:50:ann"));
-}
-
-#[test]
-fn an_include_names_the_files_that_fit_its_pattern() {
-    for (pattern, file, expected) in [
-        ("%U.conf", "ann.conf", true),
-        ("%U.conf", "lmhosts", false),
-        ("smb.conf.%m", "smb.conf.pc1", true),
-        ("smb.conf.%m", "smb.conf.ucf-dist", false),
-        ("user-%U.conf", "ann.conf", false),
-    ] {
-        assert_eq!(may_name(pattern, file.as_ref()), expected, "{pattern}, {file}");
-    }
 }

@@ -136,7 +136,7 @@ impl HandleJob {
         let section = here.config.section_of(&open.share);
         let has_own_root = section.is_some_and(|section| !section.has_fixed_path());
         let may_be_included =
-            section.is_none_or(|section| section.name != open.share) && here.config.has_client_includes();
+            section.is_none_or(|section| section.name != open.share) && here.config.may_include(&open.share);
         // A share from an `include` has its own path, even if `[homes]` would answer to its name too.
         let has_included_path = may_be_included
             && section.is_some_and(|it| it.path.as_os_str().is_empty() || !it.may_be_at(directory));

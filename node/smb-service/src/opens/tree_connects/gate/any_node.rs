@@ -71,7 +71,7 @@ fn needs_one_node(gate: &Gate, share: &ShareName, root: &Root, mounts: &Mounts) 
     if mounts.incoherent_in(directory.as_str().as_ref(), is_declared).is_none() {
         return false;
     }
-    let is_read_only = section.is_some_and(|section| section.is_read_only) && !config.has_client_includes();
+    let is_read_only = section.is_some_and(|section| config.is_read_only_for_all(section));
     !is_read_only || gate.replica.read(|state| !state.shares_at(&[directory].into()).is_empty())
 }
 
