@@ -5,6 +5,8 @@ name: holdfast
 x-environment: &environment
   HOLDFAST_PEERS: files1,files2,files3
   HOLDFAST_SECRET: ${HOLDFAST_SECRET:-a-public-secret-only-for-the-tutorial}
+  # The tutorial's client tries each of the three ports. Other clients need one address that moves.
+  HOLDFAST_FAILOVER_ADDRESSES: 0.0.0.0/0,::/0
   HOLDFAST_PASSWORDS: /etc/holdfast-passwords
   HOLDFAST_PREPARE: |
     set -e

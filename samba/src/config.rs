@@ -8,6 +8,7 @@ mod access;
 
 mod comparison;
 mod dropped_modules;
+mod include_files;
 mod includes;
 mod networks;
 mod server;
@@ -23,6 +24,7 @@ use statedb::{Directory, ShareName};
 use thiserror::Error;
 
 pub use self::dropped_modules::DroppedModules;
+pub use self::includes::without_comments;
 pub use self::server::{Passdb, lacks_cluster_support};
 use crate::process::{self, CommandError};
 

@@ -160,16 +160,16 @@ impl Tools {
 
     /// Whether a domain controller has refused the machine's password. winbindd does not notice that while
     /// its connection lasts. This asks for a Kerberos ticket, because `wbinfo --check-secret` would end the
-    /// secure channel of another server with the same account.
+    /// secure channel of another server with the same account. Returns `None` if there is no answer.
     #[must_use]
-    pub fn is_password_refused(&self) -> bool {
+    pub fn is_password_refused(&self) -> Option<bool> {
         let mut test = self.command("net", &["ads", "testjoin", "--use-kerberos=required"]);
         // Samba 4.17 falls back to NTLM and succeeds, because that accepts the previous password for an hour.
+        let refuses = |stderr: &str| REFUSALS.iter().any(|refusal| stderr.contains(refusal));
         match process::printed(&mut test, TIMEOUT) {
-            Ok(Printed { stderr, .. }) | Err(CommandError::Failed { stderr, .. }) => {
-                REFUSALS.iter().any(|refusal| stderr.contains(refusal))
-            }
-            Err(_) => false,
+            Ok(Printed { stderr, .. }) => Some(refuses(&stderr)),
+            Err(CommandError::Failed { stderr, .. }) if refuses(&stderr) => Some(true),
+            Err(_) => None,
         }
     }
 

@@ -229,6 +229,9 @@ pub struct ClusterOptions {
     /// The public addresses, as a list of TOML tables in the syntax of the configuration file. They work only
     /// if the nodes run on their own [machines](Self::machines).
     pub public_addresses: String,
+    /// The value of `[samba] failover_addresses` on [machines](Self::machines). By default it has all
+    /// addresses, because the tests lead their clients to another node, as a load balancer would.
+    pub failover_addresses: Vec<String>,
     /// The disks of the nodes.
     pub disks: Disks,
     /// The shares that have a file system of their own, each with the type of that file system.
@@ -286,6 +289,7 @@ impl ClusterOptions {
             wire_delay: Duration::ZERO,
             machines: Vec::new(),
             public_addresses: String::new(),
+            failover_addresses: vec!["0.0.0.0/0".to_owned(), "::/0".to_owned()],
             disks: Disks::USUAL,
             volumes: Vec::new(),
             fs: None,
@@ -1517,6 +1521,9 @@ impl Node {
                 // Rust's debug format of this list is also valid TOML.
                 options.unprotected_shares,
             );
+            if machine.is_some() {
+                config += &format!("failover_addresses = {:?}\n", options.failover_addresses);
+            }
         }
         config.extend(clusterd.as_ref().map(Clusterd::section));
         let storage = match &smbd {

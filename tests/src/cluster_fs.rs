@@ -66,11 +66,20 @@ pub struct FsOptions {
     pub is_tuned: bool,
     /// Whether the sidecars' configuration has a `[storage]` section.
     pub is_declared: bool,
+    /// Whether that section says that only Samba uses the mount, as the guide for CephFS advises.
+    pub is_dedicated: bool,
 }
 
 impl From<FsKind> for FsOptions {
     fn from(kind: FsKind) -> Self {
-        Self { kind, volume_type: "replica 3", has_local_bricks: false, is_tuned: true, is_declared: true }
+        Self {
+            kind,
+            volume_type: "replica 3",
+            has_local_bricks: false,
+            is_tuned: true,
+            is_declared: true,
+            is_dedicated: true,
+        }
     }
 }
 
@@ -231,10 +240,11 @@ impl ClusterFs {
 
     /// The contents of the sidecars' `[storage]` section, if they have one.
     pub(crate) fn storage_section(&self) -> Option<String> {
-        let FsOptions { kind, is_declared, .. } = self.options;
+        let FsOptions { kind, is_declared, is_dedicated, .. } = self.options;
+        let dedicated = if is_dedicated && kind == FsKind::Cephfs { "\ndedicated = true" } else { "" };
         let mounts = Vec::from_iter(kind.is_mounted().then_some(&self.point));
         let kind = if kind.is_ceph() { "cephfs" } else { "glusterfs" };
-        is_declared.then(|| format!("kind = {kind:?}\nmounts = {mounts:?}"))
+        is_declared.then(|| format!("kind = {kind:?}\nmounts = {mounts:?}{dedicated}"))
     }
 
     /// Drops all packets between `node` and the storage machine if `is_cut` is true, and restores the link

@@ -161,7 +161,7 @@ impl Machine {
 
     /// Silently drops all packets between this machine and `other` if `is_cut` is true, and restores the link
     /// otherwise.
-    pub(crate) fn cut_from(&self, other: &Self, is_cut: bool) {
+    pub fn cut_from(&self, other: &Self, is_cut: bool) {
         self.drop_packets_to(other, is_cut);
         other.drop_packets_to(self, is_cut);
     }

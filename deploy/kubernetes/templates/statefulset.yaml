@@ -90,6 +90,8 @@ spec:
             - name: HOLDFAST_PEERS
               value: {{ $name }}-0.{{ $domain }},{{ $name }}-1.{{ $domain }},{{ $name }}-2.{{ $domain }}
             - { name: HOLDFAST_SECRET_FILE, value: /etc/holdfast-secret/secret }
+            # The Service leads the clients to the pods, whatever their addresses are.
+            - { name: HOLDFAST_FAILOVER_ADDRESSES, value: "0.0.0.0/0,::/0" }
             - { name: HOLDFAST_PREPARE, value: sh /etc/holdfast-prepare }
             {{- if .Values.users }}
             - { name: HOLDFAST_PASSWORDS, value: /etc/holdfast-passwords }

@@ -351,6 +351,7 @@ async fn start_parts(
         server_addresses: Arc::new(service::ServerAddresses::new(
             Arc::clone(&addresses),
             fixed_address(&config),
+            config.samba.iter().flat_map(|samba| &samba.failover_addresses).map(|it| it.0).collect(),
         )),
         generation: raft.generation(),
         fences_storage: config.storage.as_ref().is_some_and(|storage| storage.kind.needs_fence()),

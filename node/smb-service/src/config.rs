@@ -1,8 +1,10 @@
 //! The `[samba]` section of the configuration.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::PathBuf;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use statedb::ShareName;
 use steering::dfs::DfsSource;
@@ -29,6 +31,9 @@ pub struct SambaConfig {
     /// Shares that Holdfast does not protect, in addition to `IPC$`.
     #[serde(default)]
     pub unprotected_shares: Vec<String>,
+    /// The addresses whose clients another program leads to another server after a failure.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failover_addresses: Vec<Network>,
     /// Whether to terminate an `smbd` that serves protected shares without Holdfast. If false, such an `smbd`
     /// is only reported.
     #[serde(default = "default_end_unprotected_smbd")]
@@ -57,6 +62,31 @@ impl Default for ClusterdConfig {
 
 fn default_smbd() -> PathBuf {
     "/usr/sbin/smbd".into()
+}
+
+/// An IP network, or a single address.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+#[serde(try_from = "String")]
+pub struct Network(pub IpNet);
+
+impl TryFrom<String> for Network {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        match (text.parse::<IpAddr>(), text.parse::<IpNet>()) {
+            (Ok(address), _) => Ok(Self(address.into())),
+            (_, Ok(network)) if network == network.trunc() => Ok(Self(network)),
+            // Other programs write a single address like this. Its network would have the fixed ones too.
+            (_, Ok(network)) => Err(format!(
+                "write {} for this address alone, or {} for its whole network",
+                network.addr(),
+                network.trunc()
+            )),
+            _ => Err(format!(
+                "{text:?} is no IP address such as 192.0.2.10, and no network such as 10.0.0.0/8"
+            )),
+        }
+    }
 }
 
 fn default_testparm() -> PathBuf {

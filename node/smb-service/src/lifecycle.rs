@@ -2,11 +2,11 @@
 
 pub(crate) mod departed_addresses;
 pub(crate) mod drain;
-pub(crate) mod fixed_addresses;
 pub(crate) mod incarnation;
 pub(crate) mod later_generation;
 pub(crate) mod missed_examinations;
 pub(crate) mod moves;
+pub(crate) mod moving_addresses;
 pub(crate) mod registrar;
 pub(crate) mod server_addresses;
 pub(crate) mod storage;

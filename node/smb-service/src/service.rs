@@ -28,6 +28,7 @@ use tracing::{error, info, warn};
 
 use crate::checks::{probes, rehearsal, startup};
 use crate::config::SambaConfig;
+use crate::context::server_addresses::AddressKind;
 pub use crate::context::{ClusterResults, Context, ServerAddresses};
 use crate::installation::{SmbServiceError, SmbdSetup};
 use crate::key_filter::KeyFilter;
@@ -296,8 +297,17 @@ impl SmbService {
 
     /// See `NodeReport.clients_at_fixed_addresses`.
     pub fn clients_at_fixed_addresses(&self) -> Vec<u64> {
+        self.clients_at(AddressKind::Fixed)
+    }
+
+    /// See `NodeReport.has_clients_at_unknown_addresses`.
+    pub fn has_clients_at_unknown_addresses(&self) -> bool {
+        !self.clients_at(AddressKind::Unknown).is_empty()
+    }
+
+    fn clients_at(&self, kind: AddressKind) -> Vec<u64> {
         let Some(running) = self.registrar.running() else { return Vec::new() };
-        let processes = running.context.server_addresses.processes_at_fixed_addresses();
+        let processes = running.context.server_addresses.processes_at(kind);
         let index = running.opens.index();
         let opens = processes.into_iter().filter_map(|process| index.first_of_process(process));
         opens.map(|open| statedb::fnv_1a(&open.description.client_guid.0)).collect()

@@ -130,6 +130,8 @@ impl Node {
             cluster: environment.cluster.clone(),
             topology: environment.topology,
             storage: environment.storage.or(image.storage),
+            is_dedicated: environment.is_dedicated,
+            failover_addresses: environment.failover_addresses.clone(),
             listen: on_all_addresses(environment.port()),
             http: health::SIDECAR,
             log: environment.log.clone(),

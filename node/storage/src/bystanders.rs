@@ -1,6 +1,7 @@
 //! Protects other programs that use the same mount as `smbd`. A fence of this node discards their unsynced
-//! writes, so it must not come sooner than the storage's own eviction would. The search for them reads only
-//! `/proc`, so a hung mount cannot block it.
+//! writes, so it must not come sooner than the storage's own eviction would, unless the mount is dedicated to
+//! Samba. The search for programs that use it nevertheless reads only `/proc`, so a hung mount cannot block
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -74,7 +75,7 @@ impl Storage {
     /// minute. Nor does the cluster learn of a program that begins while this node is cut off. A sync does
     /// not reach the buffers of a FUSE client, but `ceph-fuse` writes a file back when it is closed.
     async fn sync_for_unseen_programs(&self) {
-        while self.time_for_bystanders().is_some() && !self.mounts.points.is_empty() {
+        while self.is_dedicated() && self.time_for_bystanders().is_some() && !self.mounts.points.is_empty() {
             sleep(INTERVAL).await;
             let own = self.fencer.client(self.context.replica.id());
             let is_of_kernel = |mount: &Mount| !mount.file_system.starts_with("fuse");
@@ -89,8 +90,16 @@ impl Storage {
         }
     }
 
-    /// `None` if that is not known yet.
+    fn is_dedicated(&self) -> bool {
+        self.config.as_ref().is_some_and(|config| config.dedicated)
+    }
+
+    /// Whether other programs may have unsynced writes in Samba's client of the storage. `None` if that is
+    /// not known yet.
     pub(crate) fn has_bystanders(&self) -> Option<bool> {
+        if !self.is_dedicated() {
+            return Some(true);
+        }
         self.bystanders.lock().as_ref().map(|known| !known.is_empty())
     }
 
@@ -100,7 +109,7 @@ impl Storage {
         if self.config.as_ref()?.fence_after_ms.is_some() { None } else { self.driver()?.keeps_buffers_for() }
     }
 
-    /// Returns a warning for each mount that other programs use.
+    /// Returns a warning for each mount that other programs use, or else one about the wait for them.
     pub(crate) fn about_bystanders(&self) -> Vec<String> {
         let delay =
             self.time_for_bystanders().map(|time| format!(", so a failover waits {} s", time.as_secs()));
@@ -112,7 +121,14 @@ impl Storage {
                 "other programs use {point} ({names}), and a fence would discard their unsynced writes{delay}: give Samba a mount of its own, see docs/operating/storage.md"
             )
         };
-        self.bystanders.lock().iter().flatten().map(describe).collect()
+        let mut texts = Vec::from_iter(self.bystanders.lock().iter().flatten().map(describe));
+        let has_shared_client = self.shares.lock().is_some() && self.has_buffers();
+        if texts.is_empty() && !delay.is_empty() && !self.is_dedicated() && has_shared_client {
+            texts.push(format!(
+                "other programs could write through Samba's client of the storage{delay}, and some clients give up: if only Samba uses it, set `dedicated = true` in [storage], see docs/operating/cephfs.md"
+            ));
+        }
+        texts
     }
 }
 

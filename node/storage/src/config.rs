@@ -35,6 +35,10 @@ pub struct StorageConfig {
     /// through a VFS module.
     #[serde(default)]
     pub mounts: Vec<String>,
+    /// The administrator's statement that only Samba uses its mounts of CephFS, or its proxy. Nothing else
+    /// can show that, because a program may begin to write while its machine is cut off.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dedicated: bool,
     /// How long this machine may be silent before it is fenced and loses its buffered writes. The maximum is
     /// 120,000 ms, and the default is derived from the cluster timeout.
     #[serde(default, skip_serializing_if = "Option::is_none")]

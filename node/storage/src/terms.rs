@@ -104,7 +104,7 @@ impl Storage {
 
     /// Whether this node may have buffered writes that outlive `smbd`, and that a fence would discard. Also
     /// returns true while the answer is not yet known.
-    fn has_buffers(&self) -> bool {
+    pub(crate) fn has_buffers(&self) -> bool {
         self.fence_hits_whole_machine()
             || !self.mounts.points.is_empty()
             || self.shares.lock().as_ref().is_none_or(|shares| {

@@ -1,6 +1,6 @@
 //! What follows from clients that do not use the public address of their share.
 
-use proto::pb::ops::v1::{Finding, NodeStatus};
+use proto::pb::ops::v1::{Finding, NodeReport, NodeStatus};
 use statedb::Site;
 use support::health_warning::Topic;
 
@@ -38,7 +38,24 @@ impl Evidence<'_> {
     }
 }
 
-/// The findings about such clients.
+/// Returns a finding if there are clients that may or may not reach another node. If no address is known to
+/// move, a fixed one is in doubt too, because it may be behind a load balancer.
+pub(crate) fn unverified(evidence: &Evidence<'_>) -> Option<Finding> {
+    let nodes = evidence.nodes.iter().filter(|node| !node.is_remote);
+    let mut reports = nodes.filter_map(|node| node.report.as_ref());
+    let do_addresses_move = reports.clone().any(|report| report.has_moving_addresses);
+    let is_in_doubt = |report: &NodeReport| {
+        report.has_clients_at_unknown_addresses
+            || (!do_addresses_move && !report.clients_at_fixed_addresses.is_empty())
+    };
+    reports.any(is_in_doubt).then(|| {
+        Topic::Untried.finding(
+            "some clients use an address that is not known to lead to another server after a failure: add a public address, or list the addresses of your own failover in [samba] failover_addresses, see docs/operating/addresses.md",
+        )
+    })
+}
+
+/// The findings about clients that are known to use the wrong address.
 pub(crate) fn findings(evidence: &Evidence<'_>) -> Vec<Finding> {
     let refusing = evidence.serving.keys().filter_map(|share| {
         let (Address { address, .. }, NodeStatus { node_id, .. }) = evidence.refusing_address(share)?;

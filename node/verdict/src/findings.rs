@@ -76,6 +76,7 @@ pub(crate) fn gather(evidence: &Evidence<'_>) -> Vec<Finding> {
         standbys.into_iter().for_each(|draft| draft.finding.set_level(Level::Warning));
     }
     all.extend(clocks_apart(nodes).map(Draft::complete));
+    all.extend(crate::addresses::unverified(evidence).map(Draft::complete));
     let mut all = sorted(draft::merged(all));
     explain(evidence.differences, &mut all);
     sorted(all)

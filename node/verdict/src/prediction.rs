@@ -41,7 +41,7 @@ impl Servers {
             servers.closes_locked_opens |= report.closes_locked_opens;
             servers.refused.extend(report.own_handles.iter().filter(|(_, works)| !**works).map(|(id, _)| id));
         }
-        // Something else, such as a load balancer, then leads the clients to the nodes.
+        // A load balancer may then lead the clients to the nodes. See `addresses::unverified`.
         if !do_addresses_move {
             servers.at_fixed_addresses.clear();
         }

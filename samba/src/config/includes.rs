@@ -5,73 +5,104 @@
 //! as comments, so that an edit of such a file is an edit of the configuration.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::{Path, PathBuf};
 
-use shim_protocol::paths::{component_matches, fixed_part};
+use shim_protocol::paths::fixed_part;
 use statedb::ShareName;
 
-use super::{HOMES, SambaConfig};
+use super::include_files::{named_by, read};
+use super::{GLOBAL, HOMES, SambaConfig};
 
-/// Begins the comment about a file, or about a pattern whose files are unknown.
+/// Begins the comment about a file, or about the place of an `include` that names files.
 const FILE: &str = "# For some clients: ";
 /// Begins the comment about a section of such a file.
 const SECTION: &str = "# Section for some clients: ";
-/// Stands for the sections of unknown files.
-const ANY: &str = "%";
-
-/// The endings of the copies that editors and packages leave.
-const COPIES: [&str; 12] = [
-    "~",
-    ".bak",
-    ".old",
-    ".orig",
-    ".save",
-    ".rpmnew",
-    ".rpmsave",
-    ".dpkg-dist",
-    ".dpkg-old",
-    ".ucf-dist",
-    ".ucf-old",
-    ".before-holdfast",
-];
+/// Begins the comment about an `include` whose files are unknown.
+const UNKNOWN: &str = "# Unknown for some clients: ";
 
 /// Whether the output of testparm has an `include`.
 pub(super) fn has_any(printed: &str) -> bool {
     printed.lines().any(|line| included_by(line).is_some())
 }
 
+/// The lines of a file in the syntax of `smb.conf`, without its comments and empty lines.
+pub fn without_comments(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(['#', ';']))
+}
+
+/// An `include` line of `smb.conf`.
+struct Include<'a> {
+    path: PathBuf,
+    section: &'a str,
+    /// The options that follow in its section, and so override those of its files.
+    overridden: BTreeSet<String>,
+}
+
+/// The `include` lines in the debug messages of testparm.
+fn lines_in(debugged: &str) -> Vec<Include<'_>> {
+    let (mut all, mut section, mut first_of_section) = (Vec::<Include<'_>>::new(), GLOBAL, 0);
+    for message in debugged.lines() {
+        if let Some((_, name)) = message.split_once("Processing section \"[") {
+            (section, first_of_section) = (name.strip_suffix("]\"").unwrap_or(name), all.len());
+        } else if let Some((_, line)) = message.split_once("doing parameter ") {
+            if let Some(path) = included_by(line) {
+                all.push(Include { path, section, overridden: BTreeSet::new() });
+            } else if let Some((option, _)) = line.split_once('=') {
+                let option = option.replace(' ', "").to_lowercase();
+                all[first_of_section..].iter_mut().for_each(|it| _ = it.overridden.insert(option.clone()));
+            }
+        }
+    }
+    all
+}
+
 /// Returns the comments for the output of testparm. `debugged` has its debug messages.
 pub(super) fn comments(debugged: &str, smb_conf: &Path) -> String {
-    let lines = debugged.lines().filter_map(|message| Some(message.split_once("doing parameter ")?.1));
-    let (mut paths, for_all): (Vec<_>, Vec<_>) =
-        lines.filter_map(included_by).partition(|path| depends_on_client(path));
-    let mut seen = BTreeSet::from_iter(for_all.into_iter().chain([smb_conf.to_owned()]));
+    let (for_some, for_all): (Vec<_>, Vec<_>) =
+        lines_in(debugged).into_iter().partition(|line| depends_on_client(&line.path));
+    let mut seen = BTreeSet::from_iter(for_all.into_iter().map(|it| it.path).chain([smb_conf.to_owned()]));
+    let common = seen.clone();
     let mut comments = BTreeSet::new();
-    while let Some(path) = paths.pop() {
+    let mut paths = BTreeSet::new();
+    for Include { path, section, overridden } in for_some {
+        if named_by(&path).is_some_and(|files| files.iter().any(|file| !common.contains(file))) {
+            let (pattern, section) = (below_fixed_part(&path, &path), section.to_lowercase());
+            let checksum = statedb::fnv_1a(Vec::from_iter(overridden).join("\n").as_bytes());
+            comments.insert(format!(
+                "{FILE}{pattern} in [{section}] before options with the checksum {checksum:016x}\n"
+            ));
+        }
+        paths.insert(path);
+    }
+    let mut searched = BTreeSet::new();
+    while let Some(path) = paths.pop_first() {
+        let unknown = format!("{UNKNOWN}{}\n", path.to_string_lossy().escape_debug());
         let Some(files) = named_by(&path) else {
-            let pattern = path.strip_prefix(fixed_part(&path)).unwrap_or(&path).display();
-            comments.extend([format!("{FILE}{pattern}\n"), format!("{SECTION}{ANY}\n")]);
+            comments.insert(unknown);
             continue;
         };
-        for file in files.into_iter().filter(|file| seen.insert(file.clone()) && file.is_file()) {
-            let Ok(text) = fs::read(&file) else { continue };
-            let text = String::from_utf8_lossy(&text);
-            let rules =
-                text.lines().map(str::trim).filter(|it| !it.is_empty() && !it.starts_with(['#', ';']));
-            let rules = Vec::from_iter(rules);
+        searched.insert(path.clone());
+        for file in files.into_iter().filter(|file| seen.insert(file.clone())) {
+            let Some(text) = read(&file) else {
+                comments.insert(unknown.clone());
+                continue;
+            };
+            let rules = Vec::from_iter(without_comments(&text));
             let (name, checksum) =
-                (file.file_name().unwrap_or_default(), statedb::fnv_1a(rules.join("\n").as_bytes()));
-            comments.insert(format!(
-                "{FILE}{} with the checksum {checksum:016x}\n",
-                name.to_string_lossy().escape_debug()
-            ));
+                (below_fixed_part(&file, &path), statedb::fnv_1a(rules.join("\n").as_bytes()));
+            comments.insert(format!("{FILE}{name} with the checksum {checksum:016x}\n"));
             let sections = rules.iter().filter_map(|line| line.strip_prefix('[')?.split_once(']'));
             comments.extend(sections.map(|(name, _)| format!("{SECTION}{}\n", name.trim())));
-            paths.extend(rules.into_iter().filter_map(included_by));
+            paths.extend(rules.into_iter().filter_map(included_by).filter(|it| !searched.contains(it)));
         }
     }
     String::from_iter(comments)
+}
+
+/// The name of a file that `pattern` names. The servers may keep these files in different directories.
+fn below_fixed_part(file: &Path, pattern: &Path) -> String {
+    let directory = fixed_part(pattern.parent().unwrap_or(pattern));
+    file.strip_prefix(directory).unwrap_or(file).to_string_lossy().escape_debug().to_string()
 }
 
 fn included_by(line: &str) -> Option<PathBuf> {
@@ -84,45 +115,31 @@ fn depends_on_client(path: &Path) -> bool {
     path.to_string_lossy().split('%').skip(1).any(|variable| !variable.starts_with(['h', 'v', '$']))
 }
 
-/// The files that `path` can name. Returns `None` if a directory has a variable, because a search could mount
-/// every user's home.
-fn named_by(path: &Path) -> Option<Vec<PathBuf>> {
-    let directory = fixed_part(path);
-    let pattern = path.strip_prefix(directory).ok()?.to_str().filter(|pattern| !pattern.contains('/'))?;
-    let Some((_, variable)) = pattern.rsplit_once('%') else { return Some(vec![path.to_owned()]) };
-    let fits = |name: &str| {
-        component_matches(name.as_ref(), pattern.as_ref())
-            && name.ends_with(variable.get(1..).unwrap_or_default())
-            && !COPIES.iter().any(|ending| name.ends_with(ending) && !pattern.ends_with(ending))
-    };
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    Some(
-        entries
-            .filter(|entry| fits(&entry.file_name().to_string_lossy()))
-            .map(|entry| entry.path())
-            .collect(),
-    )
-}
-
 impl SambaConfig {
     /// Describes each file that is included for some clients, with a checksum.
     pub fn client_includes(&self) -> impl Iterator<Item = &str> {
         self.of_includes().filter_map(|line| line.strip_prefix(FILE))
     }
 
+    /// The path of each `include` for some clients whose files cannot all be found and read.
+    pub fn unknown_includes(&self) -> impl Iterator<Item = &str> {
+        self.of_includes().filter_map(|line| line.strip_prefix(UNKNOWN))
+    }
+
     /// Whether some clients may get shares or options that are not listed here.
     #[must_use]
     pub fn has_client_includes(&self) -> bool {
-        self.client_includes().next().is_some()
+        self.client_includes().chain(self.unknown_includes()).next().is_some()
     }
 
     /// Whether a file for some clients may define `share`.
     #[must_use]
     pub fn may_include(&self, share: &ShareName) -> bool {
         let mut sections = self.of_includes().filter_map(|line| line.strip_prefix(SECTION));
-        sections.any(|name| {
-            name.contains(ANY) || name.eq_ignore_ascii_case(HOMES) || ShareName::new(name) == *share
-        })
+        self.unknown_includes().next().is_some()
+            || sections.any(|name| {
+                name.contains('%') || name.eq_ignore_ascii_case(HOMES) || ShareName::new(name) == *share
+            })
     }
 
     /// Whether no client may write in the share of `section`.
@@ -136,28 +153,63 @@ impl SambaConfig {
     }
 }
 
-#[test]
-fn the_files_for_some_clients_are_found_with_what_they_include() {
-    let dir = tempfile::tempdir().unwrap();
-    let at = |name: &str| dir.path().join(name).display().to_string();
-    for (name, text) in [
-        ("user.ann.baker", format!("[Project]\ninclude = {}\n", at("nested"))),
-        ("user.ann.bak", String::new()),
-        ("user.common", String::new()),
-        ("nested", format!("include = {}\n", at("user.%U"))),
-        ("other", String::new()),
-    ] {
-        fs::write(at(name), text).unwrap();
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    /// Returns the comments for these lines of `smb.conf`. `DIR` is a directory with `files`.
+    fn comments_on(lines: &str, files: &[(&str, &str)]) -> String {
+        let dir = tempfile::tempdir().unwrap();
+        let placed = |text: &str| text.replace("DIR", dir.path().to_str().unwrap());
+        for (name, text) in files {
+            let file = dir.path().join(name);
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, placed(text)).unwrap();
+        }
+        let debugged = lines.lines().map(|line| match line.starts_with('[') {
+            true => format!("Processing section \"{line}\"\n"),
+            false => format!("doing parameter {}\n", placed(line)),
+        });
+        comments(&String::from_iter(debugged), "smb.conf".as_ref())
     }
-    let found = |paths: &[&str]| {
-        let debugged =
-            String::from_iter(paths.iter().map(|it| format!("doing parameter Include = {}\n", at(it))));
-        let comments = comments(&debugged, "smb.conf".as_ref());
-        Vec::from_iter(comments.lines().map(|line| line.split(' ').take(6).collect::<Vec<_>>().join(" ")))
-    };
-    let expected =
-        [format!("{FILE}nested with"), format!("{FILE}user.ann.baker with"), format!("{SECTION}Project")];
-    assert_eq!(found(&["user.%U", "user.common"]), expected);
-    assert_eq!(found(&["%m.conf", "user.%h"]), [""; 0]);
-    assert_eq!(found(&["%U/conf"]), [format!("{FILE}%U/conf"), format!("{SECTION}{ANY}")]);
+
+    #[test]
+    fn the_files_for_some_clients_are_found_with_what_they_include() {
+        let files = [
+            ("user.ann.baker", "[Project]\ninclude = DIR/nested\n"),
+            ("user.ann.bak", ""),
+            ("user.common", ""),
+            ("nested", "include = DIR/user.%U\n"),
+            ("of-bob/conf", ""),
+            ("of-eve/other", ""),
+        ];
+        let found = |lines| {
+            let comments = comments_on(lines, &files);
+            Vec::from_iter(comments.lines().map(|line| line.split(' ').nth(4).unwrap().to_owned()))
+        };
+        let expected = ["nested", "user.%U", "user.ann.baker", "clients:"];
+        assert_eq!(found("Include = DIR/user.%U\ninclude = DIR/user.common"), expected);
+        assert_eq!(found("include = DIR/%m.conf\ninclude = DIR/user.%h"), [""; 0]);
+        assert_eq!(found("include = DIR/of-%U/conf"), ["of-%U/conf", "of-bob/conf"]);
+    }
+
+    #[test]
+    fn the_place_of_an_include_counts() {
+        let of = |lines| comments_on(lines, &[("ann", "read only = no")]);
+        let first = of("[a]\nread only = yes\ninclude = DIR/%U\n[b]\npath = /b");
+        assert_eq!(first, of("[b]\npath = /b\n[A]\nread only = yes\ninclude = DIR/%U"));
+        assert_ne!(first, of("[a]\nread only = yes\n[b]\npath = /b\ninclude = DIR/%U"));
+        assert_ne!(first, of("[a]\ninclude = DIR/%U\nread only = yes\n[b]\npath = /b"));
+    }
+
+    #[test]
+    fn what_cannot_be_searched_or_read_is_unknown() {
+        let large = "#".repeat(2 << 20);
+        for pattern in ["%H/conf", "/proc/%U/status", "/%U/conf", "DIR/%U"] {
+            let comments = comments_on(&format!("include = {pattern}"), &[("ann", &large)]);
+            assert!(comments.contains(UNKNOWN), "{pattern}: {comments}");
+        }
+    }
 }

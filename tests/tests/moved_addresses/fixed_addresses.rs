@@ -18,6 +18,16 @@ async fn start(machines: &[Arc<Machine>]) -> (Cluster, usize) {
     (cluster, holder)
 }
 
+/// A pair with the default settings, for which nothing is known to lead the clients to another node.
+fn without_addresses(machines: &[Arc<Machine>]) -> ClusterOptions {
+    ClusterOptions { smbd: at_all_addresses(), failover_addresses: Vec::new(), ..pair().on(machines) }
+}
+
+async fn until_unverified(cluster: &mut Cluster) {
+    let status = cluster.wait_for_warning(2, "not known to lead to another server").await.unwrap();
+    assert!(!status.is_protected && status.condition() == Condition::Unverified, "{status:?}");
+}
+
 async fn at_public_address(cluster: &Cluster) -> FaithfulClient {
     let request = CreateRequest::durable_v2_with_lease("follows");
     FaithfulClient::new(Client::new(cluster.credentials()), Machine::free_address(), SHARE, request).await
@@ -69,7 +79,7 @@ fn a_handle_at_a_fixed_address_is_not_counted_as_protected_and_its_loss_is_repor
 #[test(Samba, Networks, Long)]
 fn a_handle_at_a_fixed_address_is_not_protected_if_another_program_moves_the_addresses() {
     on_machines(3, async |machines| {
-        let options = ClusterOptions { smbd: at_all_addresses(), ..pair().on(machines) };
+        let options = without_addresses(machines);
         let mut cluster = Cluster::start(options).await.unwrap();
         machines[0].add_address(Machine::free_address());
         let _follower = at_public_address(&cluster).await;
@@ -86,11 +96,11 @@ fn a_handle_at_a_fixed_address_is_not_protected_if_another_program_moves_the_add
 #[test(Samba, Networks, Long)]
 fn a_handle_at_the_standby_is_not_protected_if_another_program_moves_the_addresses() {
     on_machines(3, async |machines| {
-        let options = ClusterOptions { smbd: at_all_addresses(), ..pair().on(machines) };
+        let options = without_addresses(machines);
         let mut cluster = Cluster::start(options).await.unwrap();
         let (_client, _session, share) = new_client(&cluster, 1).await;
         let _stays = open_durable(&share, "stays").await;
-        cluster.wait_until("the control", 2, |it| it.is_protected && counts(it) == (1, 1)).await.unwrap();
+        until_unverified(&mut cluster).await;
 
         machines[0].add_address(Machine::free_address());
         assert!(!cluster.wait_until("none of one", 2, |it| counts(it) == (0, 1)).await.unwrap().is_protected);
@@ -106,7 +116,7 @@ fn a_fixed_address_is_recognised_in_a_second_network() {
         machines[1].add_address([198, 51, 100, 3].into());
         let of_clients = ["address", "add", "198.51.100.2/24", "dev", "bridge"];
         assert!(std::process::Command::new("ip").args(of_clients).status().unwrap().success());
-        let options = ClusterOptions { smbd: at_all_addresses(), ..pair().on(machines) };
+        let options = without_addresses(machines);
         let mut cluster = Cluster::start(options).await.unwrap();
         machines[0].add_address(moving);
         let credentials = cluster.credentials();
@@ -120,6 +130,46 @@ fn a_fixed_address_is_recognised_in_a_second_network() {
         let _stays = client_at(fixed, "stays").await;
         let status = cluster.wait_until("one of two", 2, |it| counts(it) == (1, 2)).await.unwrap();
         assert!(!status.is_protected, "{status:?}");
+    });
+}
+
+/// The address is alone in its subnet, of IPv6, or an old server's address that the machine has always had.
+/// The control is the same site, with the address in its configuration.
+#[test(Samba, Networks, Long)]
+fn an_address_that_is_not_known_to_move_is_unverified_until_it_is_declared() {
+    on_machines(3, async |machines| {
+        for of_clients in ["198.51.100.2/24 dev bridge", "2001:db8:7::2/64 dev bridge nodad"] {
+            let mut ip = std::process::Command::new("ip");
+            assert!(ip.args(["address", "add"]).args(of_clients.split(' ')).status().unwrap().success());
+        }
+        let all =
+            ["198.51.100.10".parse().unwrap(), "2001:db8:7::10".parse().unwrap(), Machine::free_address()];
+        all.iter().for_each(|address| machines[0].add_address(*address));
+        machines[1].sh("ip route add 198.51.100.0/24 dev eth0; ip route add 2001:db8:7::/64 dev eth0");
+        for is_declared in [false, true] {
+            let failover_addresses = all.iter().filter(|_| is_declared).map(ToString::to_string).collect();
+            let options = ClusterOptions { failover_addresses, ..without_addresses(machines) };
+            let mut cluster = Cluster::start(options).await.unwrap();
+            for address in all {
+                cluster.wait_for_protection(2).await.unwrap();
+                let (client, request) =
+                    (Client::new(cluster.credentials()), CreateRequest::durable_v2_with_lease("file"));
+                let user = FaithfulClient::new(client, address, SHARE, request).await;
+                if is_declared {
+                    let (_client, _session, share) = new_client(&cluster, 0).await;
+                    let stays = open_durable(&share, "stays").await;
+                    cluster.wait_until("one of two", 2, |it| counts(it) == (1, 2)).await.unwrap();
+                    stays.close().await.unwrap();
+                    cluster
+                        .wait_until("the control", 2, |it| it.is_protected && counts(it) == (1, 1))
+                        .await
+                        .unwrap();
+                } else {
+                    until_unverified(&mut cluster).await;
+                }
+                user.open.close().await.unwrap();
+            }
+        }
     });
 }
 
@@ -142,7 +192,7 @@ fn a_client_at_the_standby_does_not_take_an_idle_share_from_the_public_address()
 #[test(Samba, Networks, Long)]
 fn a_new_address_goes_to_the_node_whose_clients_have_its_share() {
     on_machines(3, async |machines| {
-        let options = ClusterOptions { smbd: at_all_addresses(), ..pair().on(machines) };
+        let options = without_addresses(machines);
         let mut cluster = Cluster::start(options).await.unwrap();
         let _earlier = new_client(&cluster, 1).await;
         let (address, preferred) = (Machine::free_address(), node_id(0).to_string());

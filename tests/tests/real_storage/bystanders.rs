@@ -1,5 +1,5 @@
-//! Another program writes to Samba's mount of CephFS. The tests in `cephfs.rs` are the control: without such
-//! a program, the fence does not wait for Ceph's timeout.
+//! Another program writes to Samba's mount of CephFS. The tests in `cephfs.rs` are the control: on a
+//! dedicated mount without such a program, the fence does not wait for Ceph's timeout.
 
 use harness::cluster_fs::FsKind::Cephfs;
 
@@ -39,6 +39,33 @@ fn writes_survive(cut: fn(&Cluster, bool)) {
 #[test(Samba, Ceph, Manual)]
 fn its_writes_survive_an_outage_of_the_machine_that_ceph_would_forgive() {
     writes_survive(|cluster, is_cut| cluster.fs().cut_off(0, is_cut));
+}
+
+/// The cluster cannot learn of this program, because it begins when its machine is cut off from the
+/// other nodes.
+#[test(Samba, Ceph, Manual)]
+fn by_default_the_writes_of_a_program_that_begins_with_the_outage_survive() {
+    on(FsOptions { is_dedicated: false, ..Cephfs.into() }, separate(), async |cluster| {
+        cluster.wait_for_warning(1, "a failover waits 65 s, and some clients give up").await.unwrap();
+        let _files = TenFiles::open(cluster, 0, "file").await.unwrap();
+        let (file, mount) = (cluster.fs().point.join("journal"), cluster.fs().clients(0));
+        let cut_from_peers = |is_cut| {
+            let (own, others) = cluster.fs().machines.split_first().unwrap();
+            others.iter().for_each(|other| own.cut_from(other, is_cut));
+        };
+        cut_from_peers(true);
+        cluster.fs().machines[0].sh(&format!(
+            "(echo old; until test -e /run/go; do sleep 0.1; done; echo new) >{file:?} 2>/dev/null &"
+        ));
+        wait::let_pass("an outage", OUTAGE).await;
+        assert_eq!(lasting_entries(cluster), "");
+        cut_from_peers(false);
+
+        cluster.fs().machines[0].sh("touch /run/go");
+        let read = format!("cat {file:?}");
+        wait::until!(cluster.fs().machines[1].sh(&read) == "old\nnew", "the write at another node");
+        assert_eq!(cluster.fs().clients(0), mount);
+    });
 }
 
 #[test(Samba, Ceph, Manual)]

@@ -119,6 +119,8 @@ impl<'a> Guests<'a> {
              grep '^kind = .{kind}.' holdfast.toml
              sed -i 's/^node_down_after_ms.*/node_down_after_ms = {TIMEOUT_MS}/' node.toml
              sed -i 's/^# fence_timeout_ms.*/fence_timeout_ms = 120000/' holdfast.toml
+             sed -i 's/^# dedicated.*/dedicated = true/' holdfast.toml
+             sed -i 's,^# failover_addresses.*,failover_addresses = [\"0.0.0.0/0\"],' holdfast.toml
              mkdir {dir}/vote; cp holdfast.toml {dir}/vote; sync
              systemctl enable --now holdfast; until holdfast settings show; do sleep 3; done"
             ),

@@ -24,7 +24,7 @@ fn on(fs: impl Into<FsOptions>, options: ClusterOptions, test: impl AsyncFnOnce(
     let fs = fs.into();
     in_network(async {
         let mut logged = Logged(Cluster::start(ClusterOptions { fs: Some(fs), ..options }).await.unwrap());
-        if logged.0.has_holdfast() && fs.is_declared && fs.is_tuned {
+        if logged.0.has_holdfast() && fs.is_declared && fs.is_tuned && fs.is_dedicated {
             until_green(&mut logged.0).await;
         }
         test(&mut logged.0).await;

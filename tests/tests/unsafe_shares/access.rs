@@ -45,6 +45,28 @@ async fn other_locking_or_an_include_for_one_user_on_one_server_ends_the_green_s
     }
 }
 
+/// Each server has a directory of its own for the included files. The control has the same files in both.
+#[test(EverySamba, Long)]
+async fn an_include_with_a_variable_in_a_directory_is_compared_or_unverified() {
+    let mut cluster = start_cluster().await;
+    let files = [0, 1].map(|node| {
+        let dir = cluster.site().dir().join(format!("included-{node}"));
+        let file = make_dir(&dir.join("bin")).join("conf");
+        make_file(&file, "admin users = bin\n");
+        cluster.smbd(node).configure(&format!("[{SHARE}]\ninclude = {}/%U/conf\n", dir.display())).unwrap();
+        file
+    });
+    for (node, is_same) in [(0, false), (1, true)] {
+        fs::write(&files[node], "read list = bin\n").unwrap();
+        match is_same {
+            true => _ = cluster.wait_for_protection(0).await.unwrap(),
+            false => assert!(!cluster.wait_for_warning(0, "bin/conf").await.unwrap().is_protected),
+        }
+    }
+    (0..2).for_each(|node| cluster.smbd(node).configure("include = %H/.smb.conf\n").unwrap());
+    assert!(!cluster.wait_for_warning(0, "cannot compare the files").await.unwrap().is_protected);
+}
+
 #[test(Samba, Long)]
 async fn the_acl_of_a_share_on_one_of_the_separate_servers_ends_the_green_status() {
     let mut cluster = Cluster::start(separate()).await.unwrap();

@@ -235,6 +235,7 @@ fn options(
     });
     let overlaps = config.unprotected_overlaps(shares.unprotected());
     let findings = overlaps.map(|overlap| Topic::Setup.finding(format!("{overlap}: {}", Overlap::ADVICE)));
+    let findings = findings.chain(access::unknown_includes(&config));
     Found {
         findings: findings.chain(in_database).chain(changed).chain(moved).chain(unusable).collect(),
         facts: of_options.into_iter().chain([TOPOLOGY.facts([("", topology)])]).chain(names).collect(),

@@ -3,13 +3,14 @@
 //! A client reconnects to the address that it has used before. If that is no public address, it is gone with
 //! this machine, and the client never asks another node for its handles.
 //!
-//! If keepalived, Pacemaker or CTDB moves the addresses, we do not know them, and
-//! [tell the fixed ones](crate::lifecycle::fixed_addresses) by their place in the machine's list.
+//! If keepalived or Pacemaker moves the addresses, and the configuration does not list them, we
+//! [look for signs](crate::lifecycle::moving_addresses). An address without one is unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use parking_lot::Mutex;
 use steering::public_addresses::{ClusterAddresses, PublicAddressConfig};
 use tokio::sync::Notify;
@@ -20,20 +21,29 @@ pub struct ServerAddresses {
     public: Option<Arc<ClusterAddresses>>,
     /// The address at which the other nodes reach this one. `None` if DFS leads the clients to the nodes.
     pub(crate) own: Option<String>,
-    /// The machine's addresses, unless Holdfast moves some of them.
+    /// The value of `[samba] failover_addresses`.
+    pub(crate) declared: Vec<IpNet>,
+    /// The machine's addresses. Not current while there are public or declared ones.
     pub(crate) of_machine: Mutex<MachineAddresses>,
-    /// The processes that have tree connects. Empty if no address is known to move or to be fixed.
+    /// The processes that have tree connects. Empty if their addresses make no difference.
     pub(crate) of_processes: Mutex<BTreeMap<u32, Examined>>,
     /// Notified when a client has entered a share.
     pub(crate) entries: Notify,
 }
 
-/// What the place of its addresses shows about a machine.
+/// What is known about the addresses of a machine.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MachineAddresses {
     pub(crate) fixed: BTreeSet<IpAddr>,
-    /// Whether a subnet has a second address, which another program is taken to move.
-    pub(crate) has_second: bool,
+    pub(crate) moving: BTreeSet<IpAddr>,
+}
+
+/// Whether the clients of an address reach another node after a failure. The later kinds are worse.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum AddressKind {
+    Moving,
+    Unknown,
+    Fixed,
 }
 
 /// The connections of one process. `smbd` gives all connections of a client to the same process, even if they
@@ -48,9 +58,10 @@ pub(crate) struct Examined {
 
 impl ServerAddresses {
     /// For a node whose public addresses are in `public`, and whose address in the cluster is `own`.
+    /// Another program leads the clients of the `declared` addresses.
     #[must_use]
-    pub fn new(public: Arc<ClusterAddresses>, own: Option<String>) -> Self {
-        Self { public: Some(public), own, ..Self::default() }
+    pub fn new(public: Arc<ClusterAddresses>, own: Option<String>, declared: Vec<IpNet>) -> Self {
+        Self { public: Some(public), own, declared, ..Self::default() }
     }
 
     /// The public addresses that Holdfast moves to this node and away from it.
@@ -59,19 +70,44 @@ impl ServerAddresses {
     }
 
     pub(crate) fn has_moving(&self) -> bool {
-        !self.public().is_empty() || self.of_machine.lock().has_second
+        !self.listed().is_empty() || !self.of_machine.lock().moving.is_empty()
     }
 
-    /// The processes whose client uses a fixed address.
-    pub(crate) fn processes_at_fixed_addresses(&self) -> Vec<u32> {
-        let public = self.public();
-        let is_public = |address: &IpAddr| public.iter().any(|entry| entry.address == *address);
-        let fixed = self.of_machine.lock().fixed.clone();
-        let follows = |Examined { addresses, .. }: &Examined| match public.is_empty() {
-            true => addresses.as_ref().is_none_or(|all| all.is_disjoint(&fixed)),
-            false => addresses.as_ref().is_some_and(|all| all.iter().all(is_public)),
+    /// All addresses that move, if they are known. The public ones replace the declared ones, which may be
+    /// the chart's default.
+    pub(crate) fn listed(&self) -> Vec<IpNet> {
+        match self.public() {
+            public if public.is_empty() => self.declared.clone(),
+            public => public.iter().map(|entry| entry.address.into()).collect(),
+        }
+    }
+
+    /// Whether it can make a difference which address a client uses.
+    pub(crate) fn matter(&self) -> bool {
+        let listed = self.listed();
+        let has_all = |any: IpAddr| listed.iter().any(|it| it.prefix_len() == 0 && it.contains(&any));
+        match listed.is_empty() {
+            true => self.own.is_some(),
+            false => !has_all([0; 4].into()) || !has_all([0; 16].into()),
+        }
+    }
+
+    /// The processes whose client uses an address of this kind, and none of a worse one.
+    pub(crate) fn processes_at(&self, kind: AddressKind) -> Vec<u32> {
+        let (listed, machine) = (self.listed(), self.of_machine.lock().clone());
+        let kind_of = |address: &IpAddr| match () {
+            () if listed.iter().any(|network| network.contains(address)) => AddressKind::Moving,
+            () if !listed.is_empty() => AddressKind::Fixed,
+            // Such a client dies with the machine, unless all nodes share one, as in the demo.
+            () if address.is_loopback() || machine.moving.contains(address) => AddressKind::Moving,
+            () if machine.fixed.contains(address) => AddressKind::Fixed,
+            () => AddressKind::Unknown,
+        };
+        let worst = |examined: &Examined| match &examined.addresses {
+            Some(all) => all.iter().map(kind_of).max(),
+            None => Some(if self.public().is_empty() { AddressKind::Unknown } else { AddressKind::Fixed }),
         };
         let of_processes = self.of_processes.lock();
-        of_processes.iter().filter(|(_, examined)| !follows(examined)).map(|(process, _)| *process).collect()
+        of_processes.iter().filter(|(_, it)| worst(it) == Some(kind)).map(|(process, _)| *process).collect()
     }
 }

@@ -10,7 +10,7 @@ use support::os;
 use support::tcp_table::{TcpTable, sockets_of};
 use tokio::time::{sleep, timeout};
 
-use super::fixed_addresses::FixedAddresses;
+use super::moving_addresses::Search;
 use super::registrar::Registrar;
 use crate::context::server_addresses::Examined;
 
@@ -27,18 +27,19 @@ type TreeIds = BTreeMap<u32, Vec<u32>>;
 /// Keeps [`Context::server_addresses`](crate::context::Context::server_addresses) current. Never returns.
 pub(crate) async fn run(registrar: Arc<Registrar>) {
     let known = &registrar.context.server_addresses;
-    let mut search = known.own.clone().map(FixedAddresses::new);
+    let mut search = known.own.clone().map(Search::new);
     loop {
         let _ = timeout(INTERVAL, known.entries.notified()).await;
         let began_at = Instant::now();
-        let (running, has_public) = (registrar.running(), !known.public().is_empty());
-        if let Some(search) = search.as_mut().filter(|_| !has_public) {
-            *known.of_machine.lock() = search.look().await;
+        let running = registrar.running();
+        if let Some(search) = search.as_mut().filter(|_| known.listed().is_empty()) {
+            let used =
+                known.of_processes.lock().values().flat_map(|it| &it.addresses).flatten().copied().collect();
+            let found = search.look(&used).await;
+            *known.of_machine.lock() = found;
         }
         let mut changed = match running {
-            Some(running) if has_public || !known.of_machine.lock().fixed.is_empty() => {
-                running.gate.tree_connects().ids()
-            }
+            Some(running) if known.matter() => running.gate.tree_connects().ids(),
             _ => TreeIds::new(),
         };
         {

@@ -12,6 +12,7 @@ use cluster::config::{Peer, Profile};
 use daemon::setup::founding::Topology;
 use daemon::setup::from_secret::Secret;
 use daemon::telemetry;
+use smb_service::config::Network;
 use storage::config::StorageKind;
 
 use crate::cli::machine::with_port;
@@ -28,6 +29,8 @@ Environment (see docs/operating/entry-point.md):
   HOLDFAST_TOPOLOGY     all-active (the default), active-passive or separate.
   HOLDFAST_STORAGE, HOLDFAST_PROFILE, HOLDFAST_CLUSTER
                         Equivalent to --storage, --profile and --cluster in `holdfast init`.
+  HOLDFAST_DEDICATED, HOLDFAST_FAILOVER_ADDRESSES
+                        The settings dedicated and failover_addresses, the latter separated by commas.
   HOLDFAST_LOG          The log filter. Defaults to info.
   HOLDFAST_DAEMONS      smbd (the default), or smbd,winbindd.
   HOLDFAST_PREPARE      A shell command that has to succeed before Samba starts.
@@ -49,6 +52,8 @@ pub(super) struct Environment {
     pub(super) own: Peer,
     pub(super) topology: Topology,
     pub(super) storage: Option<StorageKind>,
+    pub(super) is_dedicated: Option<bool>,
+    pub(super) failover_addresses: Option<Vec<Network>>,
     pub(super) profile: Option<Profile>,
     pub(super) cluster: String,
     pub(super) log: String,
@@ -86,6 +91,10 @@ impl Environment {
             own,
             topology,
             storage: variable("HOLDFAST_STORAGE", choice)?,
+            is_dedicated: variable("HOLDFAST_DEDICATED", |text| text.parse().context("write true or false"))?,
+            failover_addresses: variable("HOLDFAST_FAILOVER_ADDRESSES", |text| {
+                text.split(',').map(|it| it.trim().to_owned().try_into().map_err(Error::msg)).collect()
+            })?,
             profile: variable("HOLDFAST_PROFILE", choice)?,
             cluster: cluster.unwrap_or_else(|| "files".to_owned()),
             log: log.unwrap_or_else(|| "info".to_owned()),

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use proto::pb::ops::v1::Facts;
+use proto::pb::ops::v1::{Facts, Finding};
 use samba::CommandError;
-use samba::config::{SambaConfig, ShareSection};
+use samba::config::{SambaConfig, ShareSection, without_comments};
 use samba::identity::Tools;
 use statedb::ShareName;
 use support::error_chain::chain;
@@ -80,13 +80,18 @@ pub(super) fn includes(config: &SambaConfig) -> Facts {
     INCLUDES.facts([("", value + "\n")])
 }
 
+/// Returns a finding if the nodes cannot compare what is included for some clients.
+pub(super) fn unknown_includes(config: &SambaConfig) -> Option<Finding> {
+    Some(Topic::Untried.finding(format!(
+        "the servers cannot compare the files of `include = {}`, so a failover may change a client's rights: keep them on a local disk, below a directory with a fixed name",
+        config.unknown_includes().next()?
+    )))
+}
+
 /// The checksum of a file without its comments and empty lines.
 fn rules_in(file: &Path) -> Option<u32> {
     let text = fs::read(file).ok()?;
-    let text = String::from_utf8_lossy(&text);
-    Some(checksum(
-        text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(['#', ';'])),
-    ))
+    Some(checksum(without_comments(&String::from_utf8_lossy(&text))))
 }
 
 /// The checksum of the members of each group in group(5).

@@ -131,8 +131,10 @@ impl Member {
         if !domain.has_kerberos {
             return None;
         }
-        self.password_tried.take_if(|(at, _)| at.elapsed() >= PASSWORD_INTERVAL);
-        let try_password = || (Instant::now(), self.tools.is_password_refused());
+        let expired = self.password_tried.take_if(|(at, _)| at.elapsed() >= PASSWORD_INTERVAL);
+        // A controller that does not answer takes no refusal back. It has a finding of its own.
+        let was_refused = expired.is_some_and(|(_, is_refused)| is_refused);
+        let try_password = || (Instant::now(), self.tools.is_password_refused().unwrap_or(was_refused));
         let (_, is_refused) = *self.password_tried.get_or_insert_with(try_password);
         is_refused.then(|| {
             Topic::Domain.finding(format!(
