@@ -1,6 +1,6 @@
 //! What follows from clients that do not use the public address of their share.
 
-use proto::pb::ops::v1::{Finding, NodeReport, NodeStatus};
+use proto::pb::ops::v1::{Finding, NodeStatus};
 use statedb::Site;
 use support::health_warning::Topic;
 
@@ -38,19 +38,16 @@ impl Evidence<'_> {
     }
 }
 
-/// Returns a finding if there are clients that may or may not reach another node. If no address is known to
+/// Returns a finding if the clients of `node` may or may not reach another node. If no address is known to
 /// move, a fixed one is in doubt too, because it may be behind a load balancer.
-pub(crate) fn unverified(evidence: &Evidence<'_>) -> Option<Finding> {
-    let nodes = evidence.nodes.iter().filter(|node| !node.is_remote);
-    let mut reports = nodes.filter_map(|node| node.report.as_ref());
-    let do_addresses_move = reports.clone().any(|report| report.has_moving_addresses);
-    let is_in_doubt = |report: &NodeReport| {
-        report.has_clients_at_unknown_addresses
-            || (!do_addresses_move && !report.clients_at_fixed_addresses.is_empty())
-    };
-    reports.any(is_in_doubt).then(|| {
+pub(crate) fn unverified(node: &NodeStatus, all: &[NodeStatus]) -> Option<Finding> {
+    let report = node.report.as_ref().filter(|_| !node.is_remote)?;
+    let mut reports = all.iter().filter(|node| !node.is_remote).filter_map(|node| node.report.as_ref());
+    let is_in_doubt = report.has_clients_at_unknown_addresses
+        || (!report.clients_at_fixed_addresses.is_empty() && !reports.any(|it| it.has_moving_addresses));
+    is_in_doubt.then(|| {
         Topic::Untried.finding(
-            "some clients use an address that is not known to lead to another server after a failure: add a public address, or list the addresses of your own failover in [samba] failover_addresses, see docs/operating/addresses.md",
+            "it has clients at an address that is not known to lead to another server after a failure: add a public address, or list the addresses of your own failover in [samba] failover_addresses, see docs/operating/addresses.md",
         )
     })
 }

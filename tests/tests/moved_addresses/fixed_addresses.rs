@@ -24,7 +24,8 @@ fn without_addresses(machines: &[Arc<Machine>]) -> ClusterOptions {
 }
 
 async fn until_unverified(cluster: &mut Cluster) {
-    let status = cluster.wait_for_warning(2, "not known to lead to another server").await.unwrap();
+    let is_all = |it: &StatusResponse| it.warnings.len() == 1 && warns_of(it, "not known to lead to another");
+    let status = cluster.wait_until("only the warning about the address", 2, is_all).await.unwrap();
     assert!(!status.is_protected && status.condition() == Condition::Unverified, "{status:?}");
 }
 
