@@ -229,7 +229,8 @@ pub fn main(newest_version: ClusterVersion) -> ExitCode {
         Verb::Join(join) => join::run(&join),
         Verb::Token(token) => token::run(&token),
         Verb::Run { config } => {
-            return run(&config, |config| {
+            return run(&config, |mut config| {
+                container::Overrides::read()?.apply(&mut config);
                 last_exit::noted(&config.node.operator_socket.clone(), || daemon::run(config, newest_version))
             });
         }

@@ -349,7 +349,9 @@ impl SambaConfig {
     ) -> Result<Self, ConfigError> {
         let mut printed = run_testparm(testparm, smb_conf, more, timeout)?.stdout;
         if includes::has_any(&printed) {
-            let debugged = run_testparm(testparm, smb_conf, &[more, &["--debuglevel=4"]].concat(), timeout)?;
+            // Samba 4.25 names the sections only at this level.
+            let level = ["--debuglevel=10 registry:0 tdb:0"];
+            let debugged = run_testparm(testparm, smb_conf, &[more, &level].concat(), timeout)?;
             printed += &includes::comments(&debugged.stderr, smb_conf);
         }
         Self::parse(printed, smb_conf)

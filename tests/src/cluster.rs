@@ -1488,6 +1488,8 @@ impl Node {
         }
         let smbd = site.map(|site| site.smbd(&name, smbd_options)).transpose()?;
 
+        // 0.4.0 refuses the settings that it does not know.
+        let is_old = matches!(options.release, Release::Build(_));
         let mut config = String::from("[cluster]\nname = \"test\"\n");
         config += &format!("public_addresses = [{}]\n[cluster.timing]\n", options.public_addresses);
         config += &toml::to_string(&options.timing).expect("they are numbers");
@@ -1521,7 +1523,7 @@ impl Node {
                 // Rust's debug format of this list is also valid TOML.
                 options.unprotected_shares,
             );
-            if machine.is_some() {
+            if machine.is_some() && !is_old {
                 config += &format!("failover_addresses = {:?}\n", options.failover_addresses);
             }
         }
@@ -1534,6 +1536,7 @@ impl Node {
             None => None,
         };
         if let Some(lines) = storage {
+            let lines = if is_old { lines.replace("dedicated = true", "") } else { lines };
             config += &format!("[storage]\n{lines}\n");
         }
         let config_file = dir.join("holdfast.toml");

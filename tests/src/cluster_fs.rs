@@ -241,7 +241,7 @@ impl ClusterFs {
     /// The contents of the sidecars' `[storage]` section, if they have one.
     pub(crate) fn storage_section(&self) -> Option<String> {
         let FsOptions { kind, is_declared, is_dedicated, .. } = self.options;
-        let dedicated = if is_dedicated && kind == FsKind::Cephfs { "\ndedicated = true" } else { "" };
+        let dedicated = if is_dedicated && kind.is_ceph() { "\ndedicated = true" } else { "" };
         let mounts = Vec::from_iter(kind.is_mounted().then_some(&self.point));
         let kind = if kind.is_ceph() { "cephfs" } else { "glusterfs" };
         is_declared.then(|| format!("kind = {kind:?}\nmounts = {mounts:?}{dedicated}"))

@@ -256,6 +256,15 @@ fn the_guide_updates_samba_on_separate_servers_under_a_busy_client() {
         let site = SambaSite::new(samba()).unwrap();
         package(site.dir());
         let machines = install(&site, "");
+        // The client tries each server, as a load balancer would.
+        for machine in &machines[..2] {
+            machine.run(
+                r#"sed -i 's,^# failover_addresses.*,failover_addresses = ["192.0.2.0/24"],' \
+                       /etc/holdfast/holdfast.toml
+                   systemctl restart holdfast"#,
+            );
+            machine.until_healthy();
+        }
         let writes = Arc::<AtomicU64>::default();
         let is_done = Arc::<AtomicBool>::default();
         let client =

@@ -38,7 +38,7 @@ use tracing::info;
 
 use self::daemons::Daemons;
 use self::environment::Environment;
-pub(super) use self::environment::VARIABLES;
+pub(super) use self::environment::{Overrides, VARIABLES};
 use self::health::{Health, Phase};
 use self::image::Image;
 use self::processes::Processes;
@@ -130,8 +130,6 @@ impl Node {
             cluster: environment.cluster.clone(),
             topology: environment.topology,
             storage: environment.storage.or(image.storage),
-            is_dedicated: environment.is_dedicated,
-            failover_addresses: environment.failover_addresses.clone(),
             listen: on_all_addresses(environment.port()),
             http: health::SIDECAR,
             log: environment.log.clone(),

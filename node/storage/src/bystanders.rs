@@ -16,6 +16,7 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use crate::Storage;
+use crate::config::FENCE_TIMEOUT_MAX_MS;
 
 /// Name prefixes of Samba's programs and of the storage clients. These processes are not reported.
 const OWN_PROGRAMS: [&str; 7] = ["smbd", "cleanupd", "samba-", "rpcd_", "ctdb", "ceph-fuse", "glusterfs"];
@@ -75,7 +76,7 @@ impl Storage {
     /// minute. Nor does the cluster learn of a program that begins while this node is cut off. A sync does
     /// not reach the buffers of a FUSE client, but `ceph-fuse` writes a file back when it is closed.
     async fn sync_for_unseen_programs(&self) {
-        while self.is_dedicated() && self.time_for_bystanders().is_some() && !self.mounts.points.is_empty() {
+        while self.time_for_bystanders().is_some() && !self.mounts.points.is_empty() {
             sleep(INTERVAL).await;
             let own = self.fencer.client(self.context.replica.id());
             let is_of_kernel = |mount: &Mount| !mount.file_system.starts_with("fuse");
@@ -109,6 +110,23 @@ impl Storage {
         if self.config.as_ref()?.fence_after_ms.is_some() { None } else { self.driver()?.keeps_buffers_for() }
     }
 
+    /// Returns the problem if the wait for other programs is longer than the handles last.
+    pub(crate) fn about_endless_wait(&self) -> Option<String> {
+        let is_waited_for = self.has_bystanders() == Some(true) && self.has_shared_client();
+        let time = self.time_for_bystanders().filter(|_| is_waited_for)?;
+        (time > Duration::from_millis(FENCE_TIMEOUT_MAX_MS)).then(|| {
+            format!(
+                "its fence would wait {} s for the writes of other programs, and clients give up before: dedicate the mount to Samba, or lower Ceph's session_timeout, see docs/operating/cephfs.md",
+                time.as_secs()
+            )
+        })
+    }
+
+    fn has_shared_client(&self) -> bool {
+        let are_shares_known = self.shares.lock().is_some();
+        are_shares_known && self.has_buffers()
+    }
+
     /// Returns a warning for each mount that other programs use, or else one about the wait for them.
     pub(crate) fn about_bystanders(&self) -> Vec<String> {
         let delay =
@@ -122,8 +140,7 @@ impl Storage {
             )
         };
         let mut texts = Vec::from_iter(self.bystanders.lock().iter().flatten().map(describe));
-        let has_shared_client = self.shares.lock().is_some() && self.has_buffers();
-        if texts.is_empty() && !delay.is_empty() && !self.is_dedicated() && has_shared_client {
+        if texts.is_empty() && !delay.is_empty() && !self.is_dedicated() && self.has_shared_client() {
             texts.push(format!(
                 "other programs could write through Samba's client of the storage{delay}, and some clients give up: if only Samba uses it, set `dedicated = true` in [storage], see docs/operating/cephfs.md"
             ));

@@ -226,7 +226,9 @@ impl Storage {
             }
             texts.extend(self.about_bystanders());
             texts.extend(self.about_dependent_mounts().await);
-            let findings = texts.into_iter().map(|text| Topic::MountUsers.finding(text)).collect();
+            let findings = texts.into_iter().map(|text| Topic::MountUsers.finding(text));
+            let findings =
+                findings.chain(self.about_endless_wait().map(|it| Topic::Fence.finding(it))).collect();
             self.context.survey.set(Topic::MountUsers, Found { findings, ..Found::default() });
             sleep(MOUNT_POINTS_INTERVAL).await;
         }

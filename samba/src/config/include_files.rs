@@ -42,8 +42,8 @@ const COPIES: [&str; 12] = [
 pub(super) fn named_by(path: &Path) -> Option<Vec<PathBuf>> {
     let directory = fixed_part(path);
     let patterns = Vec::from_iter(path.strip_prefix(directory).ok()?.iter().map(|it| it.to_string_lossy()));
-    // These variables stand for whole paths.
-    if patterns.iter().any(|pattern| ["%H", "%P", "%p", "%$"].iter().any(|it| pattern.contains(it)))
+    // These variables stand for whole paths, or for a value that differs between the servers.
+    if patterns.iter().any(|pattern| ["%H", "%P", "%p", "%$", "%v"].iter().any(|it| pattern.contains(it)))
         || (path.is_relative() && !patterns.is_empty())
     {
         return None;

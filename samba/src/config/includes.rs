@@ -4,7 +4,7 @@
 //! Its debug messages have each line as it was written. What those lines can name is appended to its output
 //! as comments, so that an edit of such a file is an edit of the configuration.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use shim_protocol::paths::fixed_part;
@@ -60,43 +60,59 @@ fn lines_in(debugged: &str) -> Vec<Include<'_>> {
 pub(super) fn comments(debugged: &str, smb_conf: &Path) -> String {
     let (for_some, for_all): (Vec<_>, Vec<_>) =
         lines_in(debugged).into_iter().partition(|line| depends_on_client(&line.path));
-    let mut seen = BTreeSet::from_iter(for_all.into_iter().map(|it| it.path).chain([smb_conf.to_owned()]));
-    let common = seen.clone();
+    let common = BTreeSet::from_iter(for_all.into_iter().map(|it| it.path).chain([smb_conf.to_owned()]));
     let mut comments = BTreeSet::new();
-    let mut paths = BTreeSet::new();
-    for Include { path, section, overridden } in for_some {
-        if named_by(&path).is_some_and(|files| files.iter().any(|file| !common.contains(file))) {
-            let (pattern, section) = (below_fixed_part(&path, &path), section.to_lowercase());
-            let checksum = statedb::fnv_1a(Vec::from_iter(overridden).join("\n").as_bytes());
-            comments.insert(format!(
-                "{FILE}{pattern} in [{section}] before options with the checksum {checksum:016x}\n"
-            ));
-        }
-        paths.insert(path);
+    // Thousands of shares may have the same line.
+    let mut searched = BTreeMap::new();
+    let mut counts = BTreeMap::<_, u32>::new();
+    for Include { path, section, overridden } in &for_some {
+        let of_files = searched.entry(path).or_insert_with(|| {
+            let files = search(path, &common, &mut comments);
+            comments.extend(files.iter().map(|file| format!("{FILE}{file}\n")));
+            (!files.is_empty()).then(|| checksum(files.iter().map(String::as_str)))
+        });
+        let Some(of_files) = of_files else { continue };
+        let count = counts.entry(section.to_lowercase()).and_modify(|it| *it += 1).or_insert(1);
+        let place = format!("include {count} of [{}]", section.to_lowercase());
+        let of_options = checksum(overridden.iter().map(String::as_str));
+        comments.insert(format!(
+            "{FILE}{place} with files of the checksum {of_files}, before options of {of_options}\n"
+        ));
     }
-    let mut searched = BTreeSet::new();
-    while let Some(path) = paths.pop_first() {
+    String::from_iter(comments)
+}
+
+/// Describes each file that `path` can name, directly or through another file, apart from the `common` ones.
+/// Adds the comments about their sections, and about what is unknown.
+fn search(path: &Path, common: &BTreeSet<PathBuf>, comments: &mut BTreeSet<String>) -> BTreeSet<String> {
+    let (mut described, mut seen) = (BTreeSet::new(), common.clone());
+    let (mut paths, mut searched) = (vec![path.to_owned()], BTreeSet::new());
+    while let Some(path) = paths.pop() {
+        if !searched.insert(path.clone()) {
+            continue;
+        }
         let unknown = format!("{UNKNOWN}{}\n", path.to_string_lossy().escape_debug());
         let Some(files) = named_by(&path) else {
             comments.insert(unknown);
             continue;
         };
-        searched.insert(path.clone());
         for file in files.into_iter().filter(|file| seen.insert(file.clone())) {
             let Some(text) = read(&file) else {
                 comments.insert(unknown.clone());
                 continue;
             };
-            let rules = Vec::from_iter(without_comments(&text));
-            let (name, checksum) =
-                (below_fixed_part(&file, &path), statedb::fnv_1a(rules.join("\n").as_bytes()));
-            comments.insert(format!("{FILE}{name} with the checksum {checksum:016x}\n"));
-            let sections = rules.iter().filter_map(|line| line.strip_prefix('[')?.split_once(']'));
+            let name = below_fixed_part(&file, &path);
+            described.insert(format!("{name} with the checksum {}", checksum(without_comments(&text))));
+            let sections = without_comments(&text).filter_map(|line| line.strip_prefix('[')?.split_once(']'));
             comments.extend(sections.map(|(name, _)| format!("{SECTION}{}\n", name.trim())));
-            paths.extend(rules.into_iter().filter_map(included_by).filter(|it| !searched.contains(it)));
+            paths.extend(without_comments(&text).filter_map(included_by));
         }
     }
-    String::from_iter(comments)
+    described
+}
+
+fn checksum<'a>(lines: impl Iterator<Item = &'a str>) -> String {
+    format!("{:016x}", statedb::fnv_1a(Vec::from_iter(lines).join("\n").as_bytes()))
 }
 
 /// The name of a file that `pattern` names. The servers may keep these files in different directories.
@@ -105,14 +121,21 @@ fn below_fixed_part(file: &Path, pattern: &Path) -> String {
     file.strip_prefix(directory).unwrap_or(file).to_string_lossy().escape_debug().to_string()
 }
 
+/// Returns the path of an `include` line, with the host name in the place of `%h`.
 fn included_by(line: &str) -> Option<PathBuf> {
     let (option, path) = line.split_once('=')?;
-    (option.trim().eq_ignore_ascii_case("include") && !path.trim().is_empty()).then(|| path.trim().into())
+    (option.trim().eq_ignore_ascii_case("include") && !path.trim().is_empty())
+        .then(|| path.trim().replace("%h", &short_host_name()).into())
 }
 
-/// The host name, the version and the environment are the same for all clients.
+fn short_host_name() -> String {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    name.split(['.', '\n']).next().unwrap_or_default().to_owned()
+}
+
+/// The version and the environment are the same for all clients.
 fn depends_on_client(path: &Path) -> bool {
-    path.to_string_lossy().split('%').skip(1).any(|variable| !variable.starts_with(['h', 'v', '$']))
+    path.to_string_lossy().split('%').skip(1).any(|variable| !variable.starts_with(['v', '$']))
 }
 
 impl SambaConfig {
@@ -189,10 +212,10 @@ mod tests {
             let comments = comments_on(lines, &files);
             Vec::from_iter(comments.lines().map(|line| line.split(' ').nth(4).unwrap().to_owned()))
         };
-        let expected = ["nested", "user.%U", "user.ann.baker", "clients:"];
+        let expected = ["include", "nested", "user.ann.baker", "clients:"];
         assert_eq!(found("Include = DIR/user.%U\ninclude = DIR/user.common"), expected);
         assert_eq!(found("include = DIR/%m.conf\ninclude = DIR/user.%h"), [""; 0]);
-        assert_eq!(found("include = DIR/of-%U/conf"), ["of-%U/conf", "of-bob/conf"]);
+        assert_eq!(found("include = DIR/of-%U/conf"), ["include", "of-bob/conf"]);
     }
 
     #[test]
@@ -202,6 +225,20 @@ mod tests {
         assert_eq!(first, of("[b]\npath = /b\n[A]\nread only = yes\ninclude = DIR/%U"));
         assert_ne!(first, of("[a]\nread only = yes\n[b]\npath = /b\ninclude = DIR/%U"));
         assert_ne!(first, of("[a]\ninclude = DIR/%U\nread only = yes\n[b]\npath = /b"));
+    }
+
+    #[test]
+    fn a_file_counts_for_the_include_that_names_it() {
+        let lines = "[a]\ninclude = DIR/a/%U\n[b]\ninclude = DIR/b/%U";
+        let files = [("a/ann", "read only = no"), ("b/bob", ""), ("b/ann", "read only = no")];
+        assert_ne!(comments_on(lines, &files), comments_on(lines, &files[..2]));
+    }
+
+    #[test]
+    fn only_the_files_of_this_host_count() {
+        let own = format!("{}/ann", short_host_name());
+        let of_host = comments_on("include = DIR/%h/%U", &[(&own, "a = 1"), ("another-host/ann", "a = 2")]);
+        assert_eq!(of_host, comments_on("include = DIR/%U", &[("ann", "a = 1")]));
     }
 
     #[test]

@@ -184,9 +184,19 @@ async fn a_handle_is_refused_if_a_local_program_has_or_has_used_its_range() {
     }
 }
 
-/// The node dies between a write and its sync. A local program has used only one of the two files before.
 #[test(Samba, Long)]
 async fn a_write_in_flight_costs_the_handle_only_if_a_local_program_competes_for_the_lock() {
+    die_in_a_locked_write(Duration::ZERO).await;
+}
+
+#[test(Samba, Long)]
+async fn a_local_program_still_competes_when_its_change_has_been_reported() {
+    die_in_a_locked_write(Duration::from_secs(5)).await;
+}
+
+/// The node dies between a write and its sync. A local program has used only one of the two files, this long
+/// before the lock.
+async fn die_in_a_locked_write(pause: Duration) {
     let syncs = controlled_syncs(Duration::ZERO);
     let mut cluster = Cluster::start(pair().with_preload(&syncs)).await.unwrap();
     let (local, dir) = (new_counter(&cluster, Owner::Process), cluster.site().share_dir());
@@ -198,6 +208,7 @@ async fn a_write_in_flight_costs_the_handle_only_if_a_local_program_competes_for
     }
     wait::let_pass("a tick of the file system's clock", Duration::from_millis(20)).await;
     local.count();
+    wait::let_pass("the time in which smbd looks at its files", pause).await;
     for open in [&shared, &own] {
         open.lock(&LOCK).await.unwrap();
         fs::write(dir.join(format!("{}.hold", open.path())), "").unwrap();

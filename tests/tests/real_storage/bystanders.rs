@@ -65,6 +65,10 @@ fn by_default_the_writes_of_a_program_that_begins_with_the_outage_survive() {
         let read = format!("cat {file:?}");
         wait::until!(cluster.fs().machines[1].sh(&read) == "old\nnew", "the write at another node");
         assert_eq!(cluster.fs().clients(0), mount);
+
+        cluster.fs().server.sh("ceph fs set cephfs session_timeout 300");
+        let status = until_warned(cluster, &["its fence would wait 305 s"]).await;
+        assert_eq!(status.condition(), Condition::WouldFail);
     });
 }
 

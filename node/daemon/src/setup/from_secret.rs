@@ -15,7 +15,6 @@ use cluster::net::access::{CertificateName, Role};
 use cluster::net::pki::{Authority, VALID_FOR, node_certificate};
 use cluster::net::tls::Tls;
 use ring::hkdf::{HKDF_SHA256, Prk, Salt};
-use smb_service::config::Network;
 use storage::config::StorageKind;
 use toml::{Table, Value};
 
@@ -77,10 +76,6 @@ pub struct Settings {
     /// The kind of storage, which is written to `[storage] kind`. If this is `None`, an existing `[storage]`
     /// section is left unchanged, because `None` may merely mean that the shares are not known yet.
     pub storage: Option<StorageKind>,
-    /// The value of `[storage] dedicated`, if it is to be replaced.
-    pub is_dedicated: Option<bool>,
-    /// The value of `[samba] failover_addresses`, if it is to be replaced.
-    pub failover_addresses: Option<Vec<Network>>,
     /// The address on which the sidecar listens, which is written to `[node] listen`.
     pub listen: SocketAddr,
     /// The address for health checks and metrics, which is written to `[node] http`.
@@ -205,9 +200,6 @@ impl Volume {
         set(node, "log", &settings.log);
         let samba = section(&mut all, "samba")?;
         set(samba, "smbd", settings.smbd.display());
-        if let Some(addresses) = &settings.failover_addresses {
-            samba.insert("failover_addresses".to_owned(), Value::try_from(addresses)?);
-        }
         samba.remove("clusterd");
         if settings.topology.has_clusterd() {
             let clusterd = section(samba, "clusterd")?;
@@ -216,13 +208,6 @@ impl Volume {
         }
         if let Some(kind) = settings.storage {
             set(section(&mut all, "storage")?, "kind", kind);
-        }
-        if let Some(is_dedicated) = settings.is_dedicated {
-            ensure!(
-                all.contains_key("storage"),
-                "HOLDFAST_DEDICATED needs a kind of storage: set HOLDFAST_STORAGE"
-            );
-            section(&mut all, "storage")?.insert("dedicated".to_owned(), is_dedicated.into());
         }
         Ok(toml::to_string(&all)?)
     }
@@ -270,8 +255,6 @@ mod tests {
 
     fn install(dir: &Path, letter: &str, cluster_id: Option<&str>) -> anyhow::Result<Config> {
         let settings = Settings {
-            is_dedicated: None,
-            failover_addresses: None,
             cluster: "files".to_owned(),
             topology: Topology::AllActive,
             storage: Some(StorageKind::SelfFencing),

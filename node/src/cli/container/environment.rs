@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Error, anyhow, bail, ensure};
 use clap::ValueEnum;
 use cluster::config::{Peer, Profile};
+use daemon::config::Config;
 use daemon::setup::founding::Topology;
 use daemon::setup::from_secret::Secret;
 use daemon::telemetry;
@@ -52,8 +53,6 @@ pub(super) struct Environment {
     pub(super) own: Peer,
     pub(super) topology: Topology,
     pub(super) storage: Option<StorageKind>,
-    pub(super) is_dedicated: Option<bool>,
-    pub(super) failover_addresses: Option<Vec<Network>>,
     pub(super) profile: Option<Profile>,
     pub(super) cluster: String,
     pub(super) log: String,
@@ -66,6 +65,8 @@ pub(super) struct Environment {
 
 impl Environment {
     pub(super) fn read() -> anyhow::Result<Self> {
+        // An error in the sidecar would only make it restart.
+        Overrides::read()?;
         let founders = variable(PEERS, founders)?
             .context("HOLDFAST_PEERS is not set: list the founding nodes, as in files1,files2,files3")?;
         let own = match variable("HOLDFAST_ADDRESS", |text| among(&founders, peer(0, text)?))? {
@@ -91,10 +92,6 @@ impl Environment {
             own,
             topology,
             storage: variable("HOLDFAST_STORAGE", choice)?,
-            is_dedicated: variable("HOLDFAST_DEDICATED", |text| text.parse().context("write true or false"))?,
-            failover_addresses: variable("HOLDFAST_FAILOVER_ADDRESSES", |text| {
-                text.split(',').map(|it| it.trim().to_owned().try_into().map_err(Error::msg)).collect()
-            })?,
             profile: variable("HOLDFAST_PROFILE", choice)?,
             cluster: cluster.unwrap_or_else(|| "files".to_owned()),
             log: log.unwrap_or_else(|| "info".to_owned()),
@@ -115,6 +112,33 @@ impl Environment {
     pub(super) fn port(&self) -> u16 {
         let port = self.own.address.rsplit(':').next().and_then(|port| port.parse().ok());
         port.expect("`with_port` has checked the address")
+    }
+}
+
+/// The variables that replace a setting. They are not written to the volume, because an older release would
+/// refuse the file after a rollback. The sidecar reads them itself.
+pub(in crate::cli) struct Overrides {
+    failover_addresses: Option<Vec<Network>>,
+    is_dedicated: Option<bool>,
+}
+
+impl Overrides {
+    pub(in crate::cli) fn read() -> anyhow::Result<Self> {
+        Ok(Self {
+            failover_addresses: variable("HOLDFAST_FAILOVER_ADDRESSES", |text| {
+                text.split(',').map(|it| it.trim().to_owned().try_into().map_err(Error::msg)).collect()
+            })?,
+            is_dedicated: variable("HOLDFAST_DEDICATED", |text| text.parse().context("write true or false"))?,
+        })
+    }
+
+    pub(in crate::cli) fn apply(self, config: &mut Config) {
+        if let (Some(addresses), Some(samba)) = (self.failover_addresses, &mut config.samba) {
+            samba.failover_addresses = addresses;
+        }
+        if let (Some(is_dedicated), Some(storage)) = (self.is_dedicated, &mut config.storage) {
+            storage.dedicated = is_dedicated;
+        }
     }
 }
 

@@ -539,7 +539,13 @@ pub(super) fn disconnect(conn: Conn) {
 pub(super) fn settle(fsp: Fsp) {
     let file = fsp.file_id();
     let is_touched = stamp::of(fsp).is_some_and(|found| {
-        files::with(file, |known| !known.machine.needs_ticks() && known.reported != found.stamp) == Some(true)
+        let compare = |known: &mut File| {
+            let is_touched = !known.machine.needs_ticks() && known.reported != found.stamp;
+            // After the report, the next LOCK would find nothing.
+            known.has_rival |= is_touched && known.reported.write_time_ns != found.stamp.write_time_ns;
+            is_touched
+        };
+        files::with(file, compare) == Some(true)
     });
     let may_be_unsynced = is_touched || is_listed(file);
     feed(file, |machine| {

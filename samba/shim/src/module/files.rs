@@ -62,6 +62,8 @@ pub(super) struct File {
     /// The write time that was last reported for the sake of [`super::sticky_time`].
     pub(super) write_time_ns: Option<i64>,
     pub(super) confirmations: Confirmations,
+    /// Whether another program has been seen to write the file. See [`super::kernel_locks`].
+    pub(super) has_rival: bool,
 }
 
 /// Describes a change to a database record that need not be reported to the sidecar at once. `open` and

@@ -36,8 +36,6 @@ pub(super) struct Range {
 struct Locker {
     fsp: Fsp<'static>,
     holds: bool,
-    /// Whether another program has changed the file between two of the handle's locks.
-    has_rival: bool,
     _watched: Option<Watched>,
 }
 
@@ -94,7 +92,7 @@ pub(super) fn note(fsp: Fsp, holds: bool) -> bool {
         // SAFETY: `Forgets` removes the handle when Samba frees it.
         let fsp = unsafe { fsp.kept() };
         let _watched = fsp.kernel_descriptor().map(Watched::new);
-        lockers(|all| all.entry(file).or_default().push(Locker { fsp, holds, has_rival: false, _watched }));
+        lockers(|all| all.entry(file).or_default().push(Locker { fsp, holds, _watched }));
         fsp.keep(Forgets(fsp, file));
     }
     holds && has_held != Some(true)
@@ -116,7 +114,7 @@ pub(super) fn end_lock(fsp: Fsp, file: FileId) -> bool {
     let found = stamp::of(fsp).map(|found| found.stamp);
     let is_touched = files::with(file, |known| found != Some(known.reported)) == Some(true);
     if is_touched {
-        lockers(|all| all.get_mut(&file).into_iter().flatten().for_each(|locker| locker.has_rival = true));
+        files::with(file, |known| known.has_rival = true);
     }
     is_touched
 }
@@ -136,5 +134,5 @@ pub(super) fn needs_report(file: FileId) -> bool {
 
 /// Whether another program is likely to take the file's ranges as soon as this process dies.
 pub(super) fn has_rival(file: FileId) -> bool {
-    any_of(file, |locker| locker.holds && locker.has_rival)
+    is_locked(file) && files::with(file, |known| known.has_rival) == Some(true)
 }
