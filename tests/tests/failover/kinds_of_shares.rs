@@ -1,12 +1,7 @@
 //! All kinds of shares in an `smb.conf`: home directories, variables, links, included files, and shares that
 //! are added and removed while `smbd` runs.
 
-use std::{
-    os::unix::{fs::PermissionsExt, fs::symlink},
-    process::Command,
-};
-
-use nix::unistd::User;
+use std::{os::unix::fs::symlink, process::Command};
 
 use crate::data_safety::scene::{Mode, Scene};
 use crate::prelude::*;
@@ -132,22 +127,21 @@ async fn opens_in_shares_of_all_kinds_survive_the_death_of_their_node() {
     }
 }
 
-/// Opens a file in the home directory of `user`. The open is read-only, because this is a real directory on
-/// the test machine.
-async fn open_at_home(tree: &Tree, user: &str) -> Opened {
-    let home = User::from_name(user).unwrap().expect("the account exists").dir;
-    let is_readable = |path: &PathBuf| {
-        let metadata = fs::metadata(path);
-        metadata.is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o4 != 0)
+/// Gives `user` a home in `dir`, because Holdfast would leave its mark on the account's real home. The test
+/// needs mounts of its own.
+fn move_home(user: &str, dir: &Path) -> Mounted {
+    let home = make_dir(&dir.join("home"));
+    let account = |line: &str| {
+        let mut fields = Vec::from_iter(line.split(':'));
+        if fields[0] == user {
+            fields[5] = home.to_str().unwrap();
+        }
+        fields.join(":") + "\n"
     };
-    let mut files = fs::read_dir(home).unwrap().map(|entry| entry.unwrap().path());
-    let file = files.find(is_readable).expect("a file for everybody");
-    let request = CreateRequest {
-        desired_access: AccessMask::READ_DATA,
-        disposition: CreateDisposition::Open,
-        ..CreateRequest::durable_v2_with_lease(file.file_name().unwrap().to_str().unwrap())
-    };
-    tree.create(request).await.unwrap()
+    let passwd = dir.join("passwd");
+    fs::write(&passwd, String::from_iter(fs::read_to_string("/etc/passwd").unwrap().lines().map(account)))
+        .unwrap();
+    Mounted::twice(&passwd, "/etc/passwd".as_ref()).unwrap()
 }
 
 /// Makes all processes of an `smbd` reload their configuration, as an administrator does.
@@ -163,17 +157,20 @@ fn reload(tools: &SambaTools, smbd: &Smbd) {
 /// From then on, the share has durable handles.
 #[test(Samba, Mounts)]
 async fn a_share_without_durable_handles_is_served_and_reported() {
+    harness::storage::private_mounts().unwrap();
     let tools = samba();
     let options = ClusterOptions::with_samba(PROGRAM, tools.clone()).with_time_for_sidecars();
     let mut cluster = Cluster::start(options).await.unwrap();
     let site = cluster.site();
+    let user = cluster.credentials().user;
+    let _passwd = move_home(&user, site.dir());
     let [wrong, removed] = ["wrong", "removed"].map(|name| make_dir(&site.dir().join(name)));
     let include = site.dir().join("include.conf");
     let section = |name: &str, dir: &Path, option: &str| {
         format!("[{name}]\npath = {}\nread only = no\n{option}\n", dir.display())
     };
     fs::write(&include, section("removed", &removed, "kernel oplocks = yes")).unwrap();
-    let homes = "[homes]\nkernel share modes = no\n";
+    let homes = "[homes]\nkernel share modes = no\nread only = no\n";
     let sections = format!(
         "{}{homes}include = {}\n",
         section("wrong", &wrong, "durable handles = no"),
@@ -190,9 +187,8 @@ async fn a_share_without_durable_handles_is_served_and_reported() {
     enter(&session, cluster.smbd(0), "removed").await;
     let mut opens =
         vec![("share", share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap())];
-    let user = cluster.credentials().user;
     let home = enter(&session, cluster.smbd(0), &user).await;
-    opens.push((&user, open_at_home(&home, &user).await));
+    opens.push((&user, open_durable(&home, "file").await));
     // Another node must refuse the misconfigured share. Only one node may serve a share even if that share
     // has no durable handles, because a link in a protected share could lead to the same files.
     let elsewhere = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
