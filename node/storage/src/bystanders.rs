@@ -116,7 +116,7 @@ impl Storage {
         let time = self.time_for_bystanders().filter(|_| is_waited_for)?;
         (time > Duration::from_millis(FENCE_TIMEOUT_MAX_MS)).then(|| {
             format!(
-                "its fence would wait {} s for the writes of other programs, and clients give up before: dedicate the mount to Samba, or lower Ceph's session_timeout, see docs/operating/cephfs.md",
+                "its fence would wait {} s for the writes of other programs, and clients give up before: dedicate the mount to Samba, or lower the session_timeout of Ceph's file systems, see docs/operating/cephfs.md",
                 time.as_secs()
             )
         })

@@ -33,6 +33,8 @@ pub fn without_comments(text: &str) -> impl Iterator<Item = &str> {
 /// An `include` line of `smb.conf`.
 struct Include<'a> {
     path: PathBuf,
+    /// Whether the path was written with `%h`.
+    is_of_host: bool,
     section: &'a str,
     /// The options that follow in its section, and so override those of its files.
     overridden: BTreeSet<String>,
@@ -46,7 +48,12 @@ fn lines_in(debugged: &str) -> Vec<Include<'_>> {
             (section, first_of_section) = (name.strip_suffix("]\"").unwrap_or(name), all.len());
         } else if let Some((_, line)) = message.split_once("doing parameter ") {
             if let Some(path) = included_by(line) {
-                all.push(Include { path, section, overridden: BTreeSet::new() });
+                all.push(Include {
+                    path,
+                    is_of_host: line.contains("%h"),
+                    section,
+                    overridden: BTreeSet::new(),
+                });
             } else if let Some((option, _)) = line.split_once('=') {
                 let option = option.replace(' ', "").to_lowercase();
                 all[first_of_section..].iter_mut().for_each(|it| _ = it.overridden.insert(option.clone()));
@@ -60,12 +67,14 @@ fn lines_in(debugged: &str) -> Vec<Include<'_>> {
 pub(super) fn comments(debugged: &str, smb_conf: &Path) -> String {
     let (for_some, for_all): (Vec<_>, Vec<_>) =
         lines_in(debugged).into_iter().partition(|line| depends_on_client(&line.path));
-    let common = BTreeSet::from_iter(for_all.into_iter().map(|it| it.path).chain([smb_conf.to_owned()]));
+    // `smb.conf.%U` names the files of all hosts. Each server has to count its own too, or they would differ.
+    let for_all = for_all.into_iter().filter(|line| !line.is_of_host);
+    let common = BTreeSet::from_iter(for_all.map(|it| it.path).chain([smb_conf.to_owned()]));
     let mut comments = BTreeSet::new();
     // Thousands of shares may have the same line.
     let mut searched = BTreeMap::new();
     let mut counts = BTreeMap::<_, u32>::new();
-    for Include { path, section, overridden } in &for_some {
+    for Include { path, section, overridden, .. } in &for_some {
         let of_files = searched.entry(path).or_insert_with(|| {
             let files = search(path, &common, &mut comments);
             comments.extend(files.iter().map(|file| format!("{FILE}{file}\n")));
@@ -239,6 +248,14 @@ mod tests {
         let own = format!("{}/ann", short_host_name());
         let of_host = comments_on("include = DIR/%h/%U", &[(&own, "a = 1"), ("another-host/ann", "a = 2")]);
         assert_eq!(of_host, comments_on("include = DIR/%U", &[("ann", "a = 1")]));
+    }
+
+    #[test]
+    fn a_file_of_this_host_counts_like_those_of_the_others() {
+        let own = format!("conf.{}", short_host_name());
+        let comments =
+            comments_on("include = DIR/conf.%h\ninclude = DIR/conf.%U", &[(&own, ""), ("conf.b", "")]);
+        assert!(comments.contains(&own) && comments.contains("conf.b"), "{comments}");
     }
 
     #[test]

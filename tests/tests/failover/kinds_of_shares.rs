@@ -158,12 +158,14 @@ fn reload(tools: &SambaTools, smbd: &Smbd) {
 #[test(Samba, Mounts)]
 async fn a_share_without_durable_handles_is_served_and_reported() {
     harness::storage::private_mounts().unwrap();
+    // It must outlive the cluster.
+    let _passwd;
     let tools = samba();
     let options = ClusterOptions::with_samba(PROGRAM, tools.clone()).with_time_for_sidecars();
     let mut cluster = Cluster::start(options).await.unwrap();
     let site = cluster.site();
     let user = cluster.credentials().user;
-    let _passwd = move_home(&user, site.dir());
+    _passwd = move_home(&user, site.dir());
     let [wrong, removed] = ["wrong", "removed"].map(|name| make_dir(&site.dir().join(name)));
     let include = site.dir().join("include.conf");
     let section = |name: &str, dir: &Path, option: &str| {

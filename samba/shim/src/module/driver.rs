@@ -542,7 +542,9 @@ pub(super) fn settle(fsp: Fsp) {
         let compare = |known: &mut File| {
             let is_touched = !known.machine.needs_ticks() && known.reported != found.stamp;
             // After the report, the next LOCK would find nothing.
-            known.has_rival |= is_touched && known.reported.write_time_ns != found.stamp.write_time_ns;
+            if is_touched && known.reported.write_time_ns != found.stamp.write_time_ns {
+                known.note_foreign_change(Some(found.stamp));
+            }
             is_touched
         };
         files::with(file, compare) == Some(true)

@@ -64,6 +64,8 @@ pub(super) struct File {
     pub(super) confirmations: Confirmations,
     /// Whether another program has been seen to write the file. See [`super::kernel_locks`].
     pub(super) has_rival: bool,
+    /// The size and times that a reclaim has accepted. They differ from the reported ones after an eviction.
+    pub(super) accepted: Option<FileStamp>,
 }
 
 /// Describes a change to a database record that need not be reported to the sidecar at once. `open` and
@@ -259,6 +261,11 @@ pub(super) fn has_sticky_time(fsp: Fsp) -> bool {
 }
 
 impl File {
+    /// Notes that the file was `found` changed, although this process has not changed it.
+    pub(super) fn note_foreign_change(&mut self, found: Option<FileStamp>) {
+        self.has_rival |= found.is_none() || found != self.accepted;
+    }
+
     /// Whether changes are synced before they are acknowledged.
     pub(super) fn is_strict(&self) -> bool {
         self.machine.mode() != Mode::Relaxed

@@ -114,7 +114,7 @@ pub(super) fn end_lock(fsp: Fsp, file: FileId) -> bool {
     let found = stamp::of(fsp).map(|found| found.stamp);
     let is_touched = files::with(file, |known| found != Some(known.reported)) == Some(true);
     if is_touched {
-        files::with(file, |known| known.has_rival = true);
+        files::with(file, |known| known.note_foreign_change(found));
     }
     is_touched
 }

@@ -275,6 +275,7 @@ impl Reclaim {
             || (is_raised && fsp.has(Flag::WriteTimeForced) && fsp.may_be_on_cephfs());
         evictions::note_change_time(fsp, stamp.change_time_ns.max(known.synced.change_time_ns));
         driver::protect_reclaimed(fsp, id, share, &known);
+        super::files::with(fsp.file_id(), |file| file.accepted = Some(stamp));
         files_at_rest::look_later();
         // In doubt, the write time may be that of another program, whose backup could rely on it.
         if !self.is_in_doubt {
