@@ -74,7 +74,10 @@ impl TryFrom<String> for Network {
 
     fn try_from(text: String) -> Result<Self, String> {
         match (text.parse::<IpAddr>(), text.parse::<IpNet>()) {
-            (Ok(address), _) => Ok(Self(address.into())),
+            (Ok(address), _) if address.is_unspecified() => {
+                Err(format!("write {address}/0 for all addresses"))
+            }
+            (Ok(address), _) => Ok(Self(address.to_canonical().into())),
             (_, Ok(network)) if network == network.trunc() => Ok(Self(network)),
             // Other programs write a single address like this. Its network would have the fixed ones too.
             (_, Ok(network)) => Err(format!(

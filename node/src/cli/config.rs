@@ -32,7 +32,8 @@ pub(super) fn run(config: &Config) -> anyhow::Result<()> {
 
 fn show(query: &Query, with_origin: bool) -> anyhow::Result<()> {
     let file = &query.target.config;
-    let config = NodeConfig::load(file)?;
+    let mut config = NodeConfig::load(file)?;
+    super::container::Overrides::read()?.apply(&mut config);
     let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
     let written: toml::Table = text.parse().with_context(|| format!("cannot parse {}", file.display()))?;
     let settings = query.ask(async |node| node.answer(node.ops().settings(SettingsRequest {}).await));

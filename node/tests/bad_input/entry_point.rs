@@ -32,6 +32,7 @@ fn a_wrong_variable_is_named_with_its_remedy() {
         ("HOLDFAST_TOPOLOGY", "both", "all-active, active-passive"),
         ("HOLDFAST_TOPOLOGY", "grpc", "holdfast run"),
         ("HOLDFAST_STORAGE", "ceph", "cephfs"),
+        ("HOLDFAST_FAILOVER_ADDRESSES", "0.0.0.0", "0.0.0.0/0"),
         ("HOLDFAST_DEDICATED", "yes", "true or false"),
         ("HOLDFAST_FAILOVER_ADDRESSES", "10.0.0.0/8, 192.0.2.10/24", "192.0.2.10 for this address alone"),
         ("HOLDFAST_PROFILE", "slow", "fast"),

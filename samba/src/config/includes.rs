@@ -5,15 +5,16 @@
 //! as comments, so that an edit of such a file is an edit of the configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::path::{Path, PathBuf};
 
 use shim_protocol::paths::fixed_part;
 use statedb::ShareName;
 
 use super::include_files::{named_by, read};
-use super::{GLOBAL, HOMES, SambaConfig};
+use super::{HOMES, SambaConfig};
 
-/// Begins the comment about a file, or about the place of an `include` that names files.
+/// Begins the comment about a file, or about the outline of the configuration.
 const FILE: &str = "# For some clients: ";
 /// Begins the comment about a section of such a file.
 const SECTION: &str = "# Section for some clients: ";
@@ -30,71 +31,58 @@ pub fn without_comments(text: &str) -> impl Iterator<Item = &str> {
     text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(['#', ';']))
 }
 
-/// An `include` line of `smb.conf`.
-struct Include<'a> {
-    path: PathBuf,
-    /// Whether the path was written with `%h`.
-    is_of_host: bool,
-    section: &'a str,
-    /// The options that follow in its section, and so override those of its files.
-    overridden: BTreeSet<String>,
-}
-
-/// The `include` lines in the debug messages of testparm.
-fn lines_in(debugged: &str) -> Vec<Include<'_>> {
-    let (mut all, mut section, mut first_of_section) = (Vec::<Include<'_>>::new(), GLOBAL, 0);
+/// Returns the comments for the output of testparm. `debugged` has its debug messages.
+///
+/// What a file does depends on the options that override it, on the shares that are defined after it, and on
+/// those that copy its section. So the outline of the whole configuration counts: all lines in their order,
+/// without the values, which the servers compare anyway.
+pub(super) fn comments(debugged: &str, smb_conf: &Path) -> String {
+    let (mut comments, mut outline) = (BTreeSet::new(), Vec::new());
+    // The options since the last line whose position matters.
+    let mut options = BTreeSet::new();
+    // Thousands of shares may have the same `include`.
+    let mut searched = BTreeMap::new();
+    let mut is_global = true;
+    let mut has_included = false;
     for message in debugged.lines() {
-        if let Some((_, name)) = message.split_once("Processing section \"[") {
-            (section, first_of_section) = (name.strip_suffix("]\"").unwrap_or(name), all.len());
-        } else if let Some((_, line)) = message.split_once("doing parameter ") {
-            if let Some(path) = included_by(line) {
-                all.push(Include {
-                    path,
-                    is_of_host: line.contains("%h"),
-                    section,
-                    overridden: BTreeSet::new(),
-                });
-            } else if let Some((option, _)) = line.split_once('=') {
-                let option = option.replace(' ', "").to_lowercase();
-                all[first_of_section..].iter_mut().for_each(|it| _ = it.overridden.insert(option.clone()));
-            }
+        let line = message.split_once("doing parameter ").map(|(_, line)| line);
+        let landmark = if let Some((_, section)) = message.split_once("Processing section ") {
+            is_global = section.eq_ignore_ascii_case("\"[global]\"");
+            Some(section.to_lowercase())
+        } else if let Some(path) = line.and_then(included_by) {
+            let of_files = searched.entry(path).or_insert_with_key(|path| {
+                let files =
+                    if depends_on_client(path) { search(path, smb_conf, &mut comments) } else { [].into() };
+                comments.extend(files.iter().map(|file| format!("{FILE}{file}\n")));
+                (!files.is_empty()).then(|| checksum(files.iter().map(String::as_str)))
+            });
+            has_included |= of_files.is_some();
+            of_files.clone()
+        } else {
+            let Some((option, value)) = line.and_then(|line| line.split_once('=')) else { continue };
+            let option = option.replace(' ', "").to_lowercase();
+            let copied = (option == "copy").then(|| value.trim().to_lowercase());
+            // A server's own global options, such as `interfaces`, override nothing if they come first.
+            options.extend((has_included || !is_global).then_some(option));
+            copied
+        };
+        if let Some(landmark) = landmark {
+            outline.extend(mem::take(&mut options).into_iter().chain([landmark]));
         }
     }
-    all
-}
-
-/// Returns the comments for the output of testparm. `debugged` has its debug messages.
-pub(super) fn comments(debugged: &str, smb_conf: &Path) -> String {
-    let (for_some, for_all): (Vec<_>, Vec<_>) =
-        lines_in(debugged).into_iter().partition(|line| depends_on_client(&line.path));
-    // `smb.conf.%U` names the files of all hosts. Each server has to count its own too, or they would differ.
-    let for_all = for_all.into_iter().filter(|line| !line.is_of_host);
-    let common = BTreeSet::from_iter(for_all.map(|it| it.path).chain([smb_conf.to_owned()]));
-    let mut comments = BTreeSet::new();
-    // Thousands of shares may have the same line.
-    let mut searched = BTreeMap::new();
-    let mut counts = BTreeMap::<_, u32>::new();
-    for Include { path, section, overridden, .. } in &for_some {
-        let of_files = searched.entry(path).or_insert_with(|| {
-            let files = search(path, &common, &mut comments);
-            comments.extend(files.iter().map(|file| format!("{FILE}{file}\n")));
-            (!files.is_empty()).then(|| checksum(files.iter().map(String::as_str)))
-        });
-        let Some(of_files) = of_files else { continue };
-        let count = counts.entry(section.to_lowercase()).and_modify(|it| *it += 1).or_insert(1);
-        let place = format!("include {count} of [{}]", section.to_lowercase());
-        let of_options = checksum(overridden.iter().map(String::as_str));
+    if has_included {
+        let checksum = checksum(outline.iter().chain(&options).map(String::as_str));
         comments.insert(format!(
-            "{FILE}{place} with files of the checksum {of_files}, before options of {of_options}\n"
+            "{FILE}the order of sections, options and includes with the checksum {checksum}\n"
         ));
     }
     String::from_iter(comments)
 }
 
-/// Describes each file that `path` can name, directly or through another file, apart from the `common` ones.
+/// Describes each file that `path` can name, directly or through another file, apart from `smb_conf`.
 /// Adds the comments about their sections, and about what is unknown.
-fn search(path: &Path, common: &BTreeSet<PathBuf>, comments: &mut BTreeSet<String>) -> BTreeSet<String> {
-    let (mut described, mut seen) = (BTreeSet::new(), common.clone());
+fn search(path: &Path, smb_conf: &Path, comments: &mut BTreeSet<String>) -> BTreeSet<String> {
+    let (mut described, mut seen) = (BTreeSet::new(), BTreeSet::from([smb_conf.to_owned()]));
     let (mut paths, mut searched) = (vec![path.to_owned()], BTreeSet::new());
     while let Some(path) = paths.pop() {
         if !searched.insert(path.clone()) {
@@ -111,7 +99,12 @@ fn search(path: &Path, common: &BTreeSet<PathBuf>, comments: &mut BTreeSet<Strin
                 continue;
             };
             let name = below_fixed_part(&file, &path);
-            described.insert(format!("{name} with the checksum {}", checksum(without_comments(&text))));
+            // After a backslash, an empty line or a comment changes the meaning.
+            let of_text = match text.lines().any(|line| line.trim_end().ends_with('\\')) {
+                true => checksum(text.lines()),
+                false => checksum(without_comments(&text)),
+            };
+            described.insert(format!("{name} with the checksum {of_text}"));
             let sections = without_comments(&text).filter_map(|line| line.strip_prefix('[')?.split_once(']'));
             comments.extend(sections.map(|(name, _)| format!("{SECTION}{}\n", name.trim())));
             paths.extend(without_comments(&text).filter_map(included_by));
@@ -221,19 +214,39 @@ mod tests {
             let comments = comments_on(lines, &files);
             Vec::from_iter(comments.lines().map(|line| line.split(' ').nth(4).unwrap().to_owned()))
         };
-        let expected = ["include", "nested", "user.ann.baker", "clients:"];
+        let expected = ["nested", "the", "user.ann.baker", "user.common", "clients:"];
         assert_eq!(found("Include = DIR/user.%U\ninclude = DIR/user.common"), expected);
         assert_eq!(found("include = DIR/%m.conf\ninclude = DIR/user.%h"), [""; 0]);
-        assert_eq!(found("include = DIR/of-%U/conf"), ["include", "of-bob/conf"]);
+        assert_eq!(found("include = DIR/of-%U/conf"), ["of-bob/conf", "the"]);
     }
 
     #[test]
     fn the_place_of_an_include_counts() {
-        let of = |lines| comments_on(lines, &[("ann", "read only = no")]);
-        let first = of("[a]\nread only = yes\ninclude = DIR/%U\n[b]\npath = /b");
-        assert_eq!(first, of("[b]\npath = /b\n[A]\nread only = yes\ninclude = DIR/%U"));
-        assert_ne!(first, of("[a]\nread only = yes\n[b]\npath = /b\ninclude = DIR/%U"));
-        assert_ne!(first, of("[a]\ninclude = DIR/%U\nread only = yes\n[b]\npath = /b"));
+        let of = |lines: &str| {
+            let lines = lines.replace("; ", "\n").replace("INCLUDE", "include = DIR/%U");
+            comments_on(&lines, &[("ann", "[a]\nread only = yes")])
+        };
+        assert_eq!(
+            of("[global]; x = 1; [a]; y = 1; z = 1; INCLUDE"),
+            of("[global]; [A]; z = 2; Y = 2; INCLUDE")
+        );
+        for (one, other) in [
+            ("[a]; INCLUDE; [b]", "[a]; [b]; INCLUDE"),
+            ("[a]; y = 1; INCLUDE", "[a]; INCLUDE; y = 1"),
+            ("[a]; y = 1; INCLUDE", "[a]; INCLUDE; [a]; y = 1"),
+            ("[global]; INCLUDE; [a]; y = 1", "[a]; y = 1; [global]; INCLUDE"),
+            ("[global]; y = 1; INCLUDE", "[global]; INCLUDE; y = 1"),
+            ("[b]; INCLUDE; [c]; [a]; copy = b", "[b]; INCLUDE; [c]; [a]; copy = c"),
+        ] {
+            assert_ne!(of(one), of(other), "{one}");
+        }
+    }
+
+    #[test]
+    fn an_empty_line_counts_only_after_a_backslash() {
+        let of = |text| comments_on("include = DIR/%U", &[("ann", text)]);
+        assert_eq!(of("comment = x\n\nread only = yes"), of("comment = x\nread only = yes"));
+        assert_ne!(of("comment = x\\\n\nread only = yes"), of("comment = x\\\nread only = yes"));
     }
 
     #[test]

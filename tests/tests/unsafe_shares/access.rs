@@ -68,8 +68,7 @@ async fn an_include_with_a_variable_in_a_directory_is_compared_or_unverified() {
     for (node, section) in [(0, SHARE), (1, "global")] {
         cluster.smbd(node).configure(&format!("[{section}]\n{include}")).unwrap();
     }
-    assert!(!cluster.wait_for_warning(0, "include 1 of [global]").await.unwrap().is_protected);
-    cluster.wait_for_warning(0, &format!("include 2 of [{SHARE}]")).await.unwrap();
+    assert!(!cluster.wait_for_warning(0, "the order of sections").await.unwrap().is_protected);
 
     (0..2).for_each(|node| cluster.smbd(node).configure("include = %H/.smb.conf\n").unwrap());
     assert!(!cluster.wait_for_warning(0, "cannot compare the files").await.unwrap().is_protected);

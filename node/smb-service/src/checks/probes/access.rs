@@ -42,7 +42,7 @@ const LOCKS: Kind = Kind {
 const INCLUDES: Kind = Kind {
     topic: Topic::Untried,
     what: "what smb.conf includes for some clients",
-    advice: "these files may have access rules, so make them the same on all file servers",
+    advice: "these files may have access rules, so make them and the layout of smb.conf the same on all file servers",
     is_of_shares: false,
     ..RULES
 };
