@@ -163,7 +163,9 @@ async fn only_a_process_whose_write_hangs_ends_with_the_lease() {
     other.write(0, NEW).await.unwrap();
 }
 
-#[test(Samba, Long)]
+/// The profile `fast` leaves a process little time to begin its wait, and the lease's timer kills one that
+/// other tests keep from the processor.
+#[test(Samba, Long, Alone)]
 async fn the_wait_has_a_bound() {
     let Logged(cluster) = &mut Logged(Cluster::start(pair().fast().with_wires()).await.unwrap());
     let client = ConnectedClient::connect(cluster, 0).await;
