@@ -3,7 +3,11 @@
 //! A prediction binds only while its handle does not change. So a handle is not judged if a client has used
 //! it or its file since the listing, or if the server may have synced the file before it died.
 
-use std::{collections::HashMap, fmt, time::Instant};
+use std::{
+    collections::HashMap,
+    fmt,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result};
 use proto::pb::ops::v1::{Outlook, Survival};
@@ -56,6 +60,10 @@ impl Forecast {
     /// Adds those of the `passing` predictions that still held when `victims` were killed.
     pub async fn confirm(&mut self, cluster: &Cluster, victims: &[usize]) {
         let survivors = Vec::from_iter(cluster.members().into_iter().filter(|node| !victims.contains(node)));
+        // The next leader commits what a dead one has only replicated, such as the end of a dirty state.
+        if !have_applied_their_logs(cluster, &survivors).await {
+            return;
+        }
         let now = list(cluster, victims, &survivors).await.unwrap_or_default();
         self.of_handles.extend(self.passing.drain().filter(|(id, survival)| now.get(id) == Some(survival)));
     }
@@ -70,6 +78,23 @@ impl Forecast {
 
 fn may_pass(survival: Survival) -> bool {
     [Survival::Dirty, Survival::Breaking, Survival::Stale].contains(&survival)
+}
+
+/// Waits for at most two seconds, because the clients of the dead node must not have moved yet.
+async fn have_applied_their_logs(cluster: &Cluster, nodes: &[usize]) -> bool {
+    let (began, mut last) = (Instant::now(), None);
+    for &node in nodes {
+        last = last.max(cluster.status(node).await.ok().and_then(|status| status.last_log_index));
+    }
+    while began.elapsed() < Duration::from_secs(2) {
+        for &node in nodes {
+            if cluster.status(node).await.is_ok_and(|status| status.applied_index >= last) {
+                return true;
+            }
+        }
+        wait::let_pass("a part of an election", Duration::from_millis(20)).await;
+    }
+    false
 }
 
 /// Asks the one of `nodes` that has applied most of the log.

@@ -95,6 +95,8 @@ impl Activation {
             }
             if !self.was_active {
                 failures.extend(systemctl("stop holdfast-clusterd holdfast").await.err());
+                // A daemon that has ended with an error meanwhile would stay listed as failed.
+                _ = systemctl("reset-failed holdfast-clusterd holdfast").await;
             }
         }
         // A daemon that still runs, or a node that is still a member, needs its files.
