@@ -64,7 +64,6 @@ impl Image {
 
         let sample = toml::from_str::<Config>(SAMPLE)?.samba.context("the sample has no [samba]")?;
         let samba = SambaConfig {
-            failover_addresses: Vec::new(),
             smbd: smbd.clone(),
             clusterd: has_clusterd.then(ClusterdConfig::default),
             ..sample
