@@ -15,6 +15,8 @@ from driver import Command
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", "target")).resolve()
 # The programs from the release's tarball.
 SHIPPED = TARGET / "release-check/shipped"
+# The commit of the last release, from which a rolling upgrade must keep the handles.
+LAST_RELEASE = "c17860d5"
 SITES = ["pair", "cluster"]
 OTHER_SITES = ["separate", "ctdb"]
 
@@ -195,7 +197,16 @@ def search_seeds():
     yield optimised(with_new_seeds(nextest(f"test(no_harm::random_requests::) - {OTHER_SAMBA}"), 10))
 
 
+def upgrade_from_last_release(site):
+    source = shlex.quote(str(TARGET / LAST_RELEASE))
+    unpack = f"mkdir -p {source} && git archive {LAST_RELEASE} | tar -x -C {source}"
+    build = f"(cd {source} && cargo build --locked --target-dir target -p node -p shim)"
+    command = optimised(chaos(site, 8, new_seed(), f"--upgrade-from {source}/target/debug/holdfast"))
+    return replace(command, line=f"{unpack} && {build} && {command.line}")
+
+
 def search_chaos():
+    yield from (upgrade_from_last_release(site) for site in SITES)
     for site in SITES + OTHER_SITES:
         yield optimised(chaos(site, 50, new_seed()))
         for option in ["--gray", "--drain", "--upgrade", "--profile fast"]:

@@ -257,14 +257,7 @@ fn the_guide_updates_samba_on_separate_servers_under_a_busy_client() {
         package(site.dir());
         let machines = install(&site, "");
         // The client tries each server, as a load balancer would.
-        for machine in &machines[..2] {
-            machine.run(
-                r#"sed -i 's,^# failover_addresses.*,failover_addresses = ["192.0.2.0/24"],' \
-                       /etc/holdfast/holdfast.toml
-                   systemctl restart holdfast"#,
-            );
-            machine.until_healthy();
-        }
+        machines[..2].iter().for_each(declare_own_addresses);
         let writes = Arc::<AtomicU64>::default();
         let is_done = Arc::<AtomicBool>::default();
         let client =
@@ -326,6 +319,15 @@ async fn keep_writing(client: Client, writes: Arc<AtomicU64>, is_done: Arc<Atomi
     moves
 }
 
+/// Says that the clients find another server by themselves.
+fn declare_own_addresses(machine: &Machine) {
+    machine.run(
+        r#"sed -i 's,^# failover_addresses.*,failover_addresses = ["192.0.2.0/24"],' /etc/holdfast/holdfast.toml
+           systemctl restart holdfast"#,
+    );
+    machine.until_healthy();
+}
+
 /// Waits until the DFS link on the server `asked` refers clients to the server `expected`. The parameter
 /// `smbclient` is a step from the guide. It contains the `smbclient` command that is used to follow the link.
 fn wait_for_link(smbclient: &Step, machines: &[Machine], site: &SambaSite, asked: &str, expected: &str) {
@@ -355,6 +357,11 @@ async fn open_and_drain(
     let (_session, share) = connect(client, files1.address).await;
     let open = open_durable(&share, "report").await;
     wait::blocking_until!(files2.run("holdfast handles").contains("/report"), "files2 knows the open");
+    // Windows would lose this handle, and so would a client that bypasses DFS.
+    files2.until_status_warns(&["not known to lead to another server"]);
+    for machine in [files1, files2] {
+        declare_own_addresses(machine);
+    }
     wait_for_link(smbclient, machines, site, "files2", "files1");
     // The guide has restarted the sidecars. Wait for their first checks, because until then no node can take
     // over clients.

@@ -350,7 +350,7 @@ async fn start_parts(
         clusterd,
         server_addresses: Arc::new(service::ServerAddresses::new(
             Arc::clone(&addresses),
-            fixed_address(&config),
+            config.own_entry().map(|entry| entry.address.clone()),
             config.samba.iter().flat_map(|samba| &samba.failover_addresses).map(|it| it.0).collect(),
         )),
         generation: raft.generation(),
@@ -654,12 +654,6 @@ fn transport(config: &Config) -> anyhow::Result<Transport> {
     let tls = Arc::new(tls);
     tls.follow_files().context("cannot start the thread that reads changed certificates")?;
     Ok(Transport::Tls(tls))
-}
-
-/// The address at which the other nodes reach this one, unless DFS leads clients there on purpose.
-fn fixed_address(config: &Config) -> Option<String> {
-    config.samba.as_ref().filter(|samba| samba.dfs.is_none())?;
-    Some(config.own_entry()?.address.clone())
 }
 
 /// Opens the listener of this node's port, and the HTTP listener if one is configured.

@@ -4,7 +4,7 @@ use proto::pb::ops::v1::{Finding, NodeStatus};
 use statedb::Site;
 use support::health_warning::Topic;
 
-use crate::{Address, Evidence};
+use crate::{Address, Evidence, has_samba};
 
 impl Evidence<'_> {
     /// The public addresses through which clients reach a share.
@@ -38,18 +38,27 @@ impl Evidence<'_> {
     }
 }
 
-/// Returns a finding if the clients of `node` may or may not reach another node. If no address is known to
-/// move, a fixed one is in doubt too, because it may be behind a load balancer.
-pub(crate) fn unverified(node: &NodeStatus, all: &[NodeStatus]) -> Option<Finding> {
+/// Returns a finding if the clients of `node` may or may not reach another node, or those of another node may
+/// not reach this one. If no address is known to move, a fixed one is in doubt too, because it may be behind a
+/// load balancer.
+pub(crate) fn unverified(node: &NodeStatus, evidence: &Evidence<'_>) -> Option<Finding> {
     let report = node.report.as_ref().filter(|_| !node.is_remote)?;
-    let mut reports = all.iter().filter(|node| !node.is_remote).filter_map(|node| node.report.as_ref());
-    let is_in_doubt = report.has_clients_at_unknown_addresses
-        || (!report.clients_at_fixed_addresses.is_empty() && !reports.any(|it| it.has_moving_addresses));
-    is_in_doubt.then(|| {
-        Topic::Untried.finding(
-            "it has clients at an address that is not known to lead to another server after a failure: add a public address, or list the addresses of your own failover in [samba] failover_addresses, see docs/operating/addresses.md",
-        )
-    })
+    let reports = evidence.nodes.iter().filter(|node| !node.is_remote).flat_map(|node| &node.report);
+    let with_moving = reports.filter(|it| it.has_moving_addresses).count();
+    let text = if report.has_clients_at_unknown_addresses
+        || (!report.clients_at_fixed_addresses.is_empty() && with_moving == 0)
+    {
+        "it has clients at an address that is not known to lead to another server after a failure: add a public address, or list the addresses of your own failover in [samba] failover_addresses, see docs/operating/addresses.md"
+    } else if with_moving == 1
+        && !report.has_moving_addresses
+        && has_samba(node)
+        && evidence.addresses.is_empty()
+    {
+        "nothing on it is known to take over the clients' address: start keepalived or Pacemaker there, or give it the same [samba] failover_addresses as the other server"
+    } else {
+        return None;
+    };
+    Some(Topic::Untried.finding(text))
 }
 
 /// The findings about clients that are known to use the wrong address.

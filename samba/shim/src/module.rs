@@ -95,6 +95,7 @@ mod sync;
 mod task;
 mod tree_connect;
 mod unsynced;
+mod verifier;
 mod wanted;
 mod without_module;
 

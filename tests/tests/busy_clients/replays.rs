@@ -46,6 +46,7 @@ async fn a_replay_never_gets_a_file_that_somebody_else_has_made() {
             "by a rename",
             "by another user",
             "by a writer",
+            "by a program that takes a lock",
             "by a program that has yet to write",
             r"replaced\by a rename of the directory",
         ] {
@@ -77,11 +78,14 @@ async fn a_replay_never_gets_a_file_that_somebody_else_has_made() {
         for (name, uid, contents) in [
             ("by another user", user + 1, &b""[..]),
             ("by a writer", user, NEW),
+            ("by a program that takes a lock", user, b""),
             ("by a program that has yet to write", user, b""),
             ("replaced/by a rename of the directory", user, b""),
         ] {
             make_file(&scene.path(name), contents);
             chown(scene.path(name), Some(uid), None).unwrap();
+            // Each of the others has a reason of its own, although it has the mode of Samba's files.
+            set_mode(&scene.path(name), if name.ends_with("lock") { 0o644 } else { 0o744 });
         }
         let _writer = fs::File::create(scene.path("by a program that has yet to write")).unwrap();
 
@@ -94,6 +98,54 @@ async fn a_replay_never_gets_a_file_that_somebody_else_has_made() {
             };
             let found = replayed.map(|open| open.response().action).map_err(|error| error.status());
             assert_eq!(found, expected, "{}", request.path);
+        }
+    }
+}
+
+/// The node dies just before it has stored the verifier, or just after. The mask takes the archive bit away.
+#[test(EverySamba, Long)]
+async fn a_replay_knows_its_file_by_the_mode_or_by_the_verifier() {
+    let source = "#define _GNU_SOURCE
+        #include <dlfcn.h>
+        #include <stdio.h>
+        #include <string.h>
+        #include <unistd.h>
+        int futimens(int fd, const void *times) {
+            char link[32], path[999] = {0};
+            sprintf(link, \"/proc/self/fd/%d\", fd);
+            readlink(link, path, 900);
+            int is_early = strstr(path, \"/early\") != 0, hangs = is_early || strstr(path, \"/late\");
+            int result = is_early ? 0 : ((int (*)(int, const void *))dlsym(RTLD_NEXT, \"futimens\"))(fd, times);
+            if (hangs && !symlink(\"-\", strcat(path, \" hangs\"))) for (;;) pause();
+            return result;
+        }";
+    let library = Preload::compile(source).unwrap();
+    for mask in ["0744", "0664"] {
+        let options = pair().with_share_option("create mask", mask).with_preload(&library);
+        let mut scene = Scene::start_with(Mode::Strict, options).await;
+        let mut attempts = Vec::new();
+        for name in ["early", "late"] {
+            let request = CreateRequest {
+                disposition: CreateDisposition::Create,
+                ..CreateRequest::durable_v2_with_lease(name)
+            };
+            let client = scene.client().await;
+            let (tree, first) = (client.tree.clone(), request.clone());
+            tokio::spawn(async move { tree.create(first).await });
+            wait::until!(scene.path(&format!("{name} hangs")).is_symlink(), "the first attempt");
+            attempts.push((client, request));
+        }
+        scene.fail([]).await;
+
+        for (client, request) in attempts {
+            let expected = match (mask, &*request.path) {
+                ("0664", "early") => Err(Some(NtStatus::OBJECT_NAME_COLLISION)),
+                _ => Ok(CreateAction::Created),
+            };
+            let replayed =
+                scene.again(&client).await.tree.with_sequence(1, true).create(request.clone()).await;
+            let found = replayed.map(|open| open.response().action).map_err(|error| error.status());
+            assert_eq!(found, expected, "{} with {mask}", request.path);
         }
     }
 }

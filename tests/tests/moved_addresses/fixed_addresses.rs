@@ -1,5 +1,6 @@
 //! Clients that use a server's fixed address although the site has a public one, as old drive mappings do.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use harness::machines::Machine;
@@ -21,6 +22,18 @@ async fn start(machines: &[Arc<Machine>]) -> (Cluster, usize) {
 /// A pair with the default settings, for which nothing is known to lead the clients to another node.
 fn without_addresses(machines: &[Arc<Machine>]) -> ClusterOptions {
     ClusterOptions { smbd: at_all_addresses(), failover_addresses: Vec::new(), ..pair().on(machines) }
+}
+
+/// A process that has keepalived's name and a configuration with `address`. The test moves the address.
+/// `cluster_managers.rs` has the real program.
+fn keepalived(machine: &Machine, address: IpAddr) -> (tokio::process::Child, tempfile::TempDir) {
+    let dir = tempfile::tempdir().unwrap();
+    let (program, file) = (dir.path().join("keepalived"), dir.path().join("conf"));
+    std::os::unix::fs::symlink("/usr/bin/tail", &program).unwrap();
+    fs::write(&file, format!("vrrp_instance files {{\nvirtual_ipaddress {{\n{address}/24\n}}\n}}\n"))
+        .unwrap();
+    let mut command = tokio::process::Command::from(machine.enter(&program));
+    (command.arg("-f").arg(file).kill_on_drop(true).spawn().unwrap(), dir)
 }
 
 async fn until_unverified(cluster: &mut Cluster) {
@@ -76,61 +89,58 @@ fn a_handle_at_a_fixed_address_is_not_counted_as_protected_and_its_loss_is_repor
     });
 }
 
-/// The test adds the address, as keepalived would. The control is the client of that address.
+/// The control is the client of the address that keepalived moves. The others use the node's address in the
+/// cluster, an old server's address that was added by hand, and an address in a second network.
 #[test(Samba, Networks, Long)]
 fn a_handle_at_a_fixed_address_is_not_protected_if_another_program_moves_the_addresses() {
     on_machines(3, async |machines| {
-        let options = without_addresses(machines);
-        let mut cluster = Cluster::start(options).await.unwrap();
+        let of_clients = ["address", "add", "198.51.100.2/24", "dev", "bridge"];
+        assert!(std::process::Command::new("ip").args(of_clients).status().unwrap().success());
+        let _managers = [0, 1].map(|node| keepalived(&machines[node], Machine::free_address()));
+        let mut cluster = Cluster::start(without_addresses(machines)).await.unwrap();
+        let added = ["192.0.2.77", "198.51.100.1"].map(|address| address.parse().unwrap());
+        added.into_iter().chain([Machine::free_address()]).for_each(|it| machines[0].add_address(it));
+        machines[1].add_address([198, 51, 100, 3].into());
+        let _follower = at_public_address(&cluster).await;
+        for address in added.into_iter().chain([machines[0].address()]) {
+            cluster.wait_until("the control", 2, |it| it.is_protected && counts(it) == (1, 1)).await.unwrap();
+            let (client, request) =
+                (Client::new(cluster.credentials()), CreateRequest::durable_v2_with_lease("stays"));
+            let user = FaithfulClient::new(client, address, SHARE, request).await;
+            let status = cluster.wait_until("one of two", 2, |it| counts(it) == (1, 2)).await.unwrap();
+            assert!(!status.is_protected && warns_of(&status, "1 handle would be lost with"), "{status:?}");
+            user.open.close().await.unwrap();
+        }
+    });
+}
+
+#[test(Samba, Networks, Long)]
+fn a_failover_is_unverified_while_keepalived_runs_on_one_server_only() {
+    on_machines(3, async |machines| {
+        let [_active, standby] = [0, 1].map(|node| keepalived(&machines[node], Machine::free_address()));
+        let mut cluster = Cluster::start(without_addresses(machines)).await.unwrap();
         machines[0].add_address(Machine::free_address());
         let _follower = at_public_address(&cluster).await;
         cluster.wait_until("the control", 2, |it| it.is_protected && counts(it) == (1, 1)).await.unwrap();
 
-        let (_client, _session, share) = new_client(&cluster, 0).await;
-        let _stays = open_durable(&share, "stays").await;
-        let status = cluster.wait_until("one of two", 2, |it| counts(it) == (1, 2)).await.unwrap();
-        assert!(!status.is_protected && warns_of(&status, "1 handle would be lost with"), "{status:?}");
+        drop(standby);
+        let is_named = |status: &StatusResponse| warns_of(status, "take over the clients' address");
+        let status = cluster.wait_until("the warning", 2, is_named).await.unwrap();
+        assert!(!status.is_protected && status.condition() == Condition::Unverified, "{status:?}");
     });
 }
 
-/// The standby has no second address, so only the other server knows that one moves.
+/// Nothing is known to move at first, so the client may have come through a load balancer.
 #[test(Samba, Networks, Long)]
 fn a_handle_at_the_standby_is_not_protected_if_another_program_moves_the_addresses() {
     on_machines(3, async |machines| {
-        let options = without_addresses(machines);
-        let mut cluster = Cluster::start(options).await.unwrap();
+        let mut cluster = Cluster::start(without_addresses(machines)).await.unwrap();
         let (_client, _session, share) = new_client(&cluster, 1).await;
         let _stays = open_durable(&share, "stays").await;
         until_unverified(&mut cluster).await;
 
-        machines[0].add_address(Machine::free_address());
+        let _managers = [0, 1].map(|node| keepalived(&machines[node], Machine::free_address()));
         assert!(!cluster.wait_until("none of one", 2, |it| counts(it) == (0, 1)).await.unwrap().is_protected);
-    });
-}
-
-/// The clients' network is not the cluster's, and the address that moves is in the former.
-#[test(Samba, Networks, Long)]
-fn a_fixed_address_is_recognised_in_a_second_network() {
-    on_machines(3, async |machines| {
-        let [fixed, moving] = ["198.51.100.1", "198.51.100.10"].map(|address| address.parse().unwrap());
-        machines[0].add_address(fixed);
-        machines[1].add_address([198, 51, 100, 3].into());
-        let of_clients = ["address", "add", "198.51.100.2/24", "dev", "bridge"];
-        assert!(std::process::Command::new("ip").args(of_clients).status().unwrap().success());
-        let options = without_addresses(machines);
-        let mut cluster = Cluster::start(options).await.unwrap();
-        machines[0].add_address(moving);
-        let credentials = cluster.credentials();
-        let client_at = async |address, name| {
-            let request = CreateRequest::durable_v2_with_lease(name);
-            FaithfulClient::new(Client::new(credentials.clone()), address, SHARE, request).await
-        };
-        let _follower = client_at(moving, "follows").await;
-        cluster.wait_until("the control", 2, |it| it.is_protected && counts(it) == (1, 1)).await.unwrap();
-
-        let _stays = client_at(fixed, "stays").await;
-        let status = cluster.wait_until("one of two", 2, |it| counts(it) == (1, 2)).await.unwrap();
-        assert!(!status.is_protected, "{status:?}");
     });
 }
 

@@ -93,7 +93,10 @@ impl Pair {
                         server.output(&format!("{} >&2 && holdfast status --output json", self.is_eligible));
                     let status: serde_json::Value =
                         serde_json::from_slice(&status.stdout).unwrap_or_default();
-                    status["failure_tolerance"] == 1
+                    let doubts_address = ["failover_addresses", "fixed address"]
+                        .iter()
+                        .any(|it| status.to_string().contains(it));
+                    status["failure_tolerance"] == 1 && !doubts_address
                 },
                 "a failover would work"
             );

@@ -3,8 +3,8 @@
 //! A client reconnects to the address that it has used before. If that is no public address, it is gone with
 //! this machine, and the client never asks another node for its handles.
 //!
-//! If keepalived or Pacemaker moves the addresses, and the configuration does not list them, we
-//! [look for signs](crate::lifecycle::moving_addresses). An address without one is unknown.
+//! If another program moves the addresses, and the configuration does not list them, we
+//! [ask that program](crate::lifecycle::moving_addresses).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 #[derive(Debug, Default)]
 pub struct ServerAddresses {
     public: Option<Arc<ClusterAddresses>>,
-    /// The address at which the other nodes reach this one. `None` if DFS leads the clients to the nodes.
+    /// The address at which the other nodes reach this one.
     pub(crate) own: Option<String>,
     /// The value of `[samba] failover_addresses`.
     pub(crate) declared: Vec<IpNet>,
@@ -34,8 +34,11 @@ pub struct ServerAddresses {
 /// What is known about the addresses of a machine.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MachineAddresses {
-    pub(crate) fixed: BTreeSet<IpAddr>,
+    /// The node's address in the cluster.
+    pub(crate) own: Option<IpAddr>,
     pub(crate) moving: BTreeSet<IpAddr>,
+    /// Whether a part of the program's configuration was not understood.
+    pub(crate) may_lack_some: bool,
 }
 
 /// Whether the clients of an address reach another node after a failure. The later kinds are worse.
@@ -100,7 +103,8 @@ impl ServerAddresses {
             () if !listed.is_empty() => AddressKind::Fixed,
             // Such a client dies with the machine, unless all nodes share one, as in the demo.
             () if address.is_loopback() || machine.moving.contains(address) => AddressKind::Moving,
-            () if machine.fixed.contains(address) => AddressKind::Fixed,
+            () if machine.own == Some(*address) => AddressKind::Fixed,
+            () if !machine.moving.is_empty() && !machine.may_lack_some => AddressKind::Fixed,
             () => AddressKind::Unknown,
         };
         let worst = |examined: &Examined| match &examined.addresses {

@@ -1,46 +1,34 @@
-//! Looks for the addresses of this machine that keepalived, Pacemaker or CTDB moves.
+//! Asks keepalived, Pacemaker and CTDB which addresses they move to this machine and away from it.
 //!
-//! CTDB lists its addresses. The other two add theirs to a subnet in which the machine has a fixed one. So
-//! does an administrator who keeps an old server's address, so a second address counts only if it has arrived
-//! since the sidecar started, or if one of these programs runs. IPv6 is left out, because there a machine
-//! gives itself further addresses.
+//! The machine's own addresses do not tell: one that an administrator has added looks the same.
+
+mod keepalived;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, ToSocketAddrs};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use ipnet::IpNet;
-use steering::public_addresses::interface::ipv4_addresses;
 use support::program::stdout_of;
 use support::{os, processes};
 
 use crate::context::server_addresses::MachineAddresses;
 
-const CTDB_TIMEOUT: Duration = Duration::from_secs(2);
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often `ctdb` is tried after each change of the addresses.
-const CTDB_ATTEMPTS: u32 = 5;
+/// How long the answers count, unless a client uses a new address.
+const INTERVAL: Duration = Duration::from_secs(10);
 
-const MANAGERS: [&str; 2] = ["keepalived", "pacemakerd"];
-
-/// An address with the name of its interface.
-type Address = (String, IpNet);
-
-/// What the earlier looks at the machine's addresses have shown.
+/// What the programs have answered. A program that fails keeps its last answer.
 #[derive(Default)]
 pub(crate) struct Search {
     /// The node's address in the cluster, with its port.
     own: String,
     resolved: Option<IpAddr>,
-    /// The addresses that each look has found. `None` before the first.
-    lasting: Option<BTreeSet<IpAddr>>,
-    /// The addresses of the last look.
-    last: Vec<Address>,
-    /// The addresses to which clients have been connected. A new one may be an IPv6 address of CTDB.
+    asked_at: Option<Instant>,
+    /// The addresses to which clients have been connected.
     used: BTreeSet<IpAddr>,
-    has_manager: bool,
     of_ctdb: BTreeSet<IpAddr>,
-    ctdb_attempts_left: u32,
+    of_pacemaker: BTreeSet<IpAddr>,
 }
 
 impl Search {
@@ -48,89 +36,59 @@ impl Search {
         Self { own, ..Self::default() }
     }
 
-    /// `used` has the addresses to which clients are connected.
-    pub(crate) async fn look(&mut self, used: &BTreeSet<IpAddr>) -> MachineAddresses {
+    /// `used` has the addresses to which clients are connected. Returns `None` if the last result counts.
+    pub(crate) async fn look(&mut self, used: &BTreeSet<IpAddr>) -> Option<MachineAddresses> {
+        if used.is_subset(&self.used) && self.asked_at.is_some_and(|at| at.elapsed() < INTERVAL) {
+            return None;
+        }
+        self.used.extend(used);
+        self.asked_at = Some(Instant::now());
         let (own, resolved) = (self.own.clone(), self.resolved);
-        let resolve = move || resolved.or_else(|| Some(own.to_socket_addrs().ok()?.next()?.ip()));
-        let all;
-        (self.resolved, all) = os::run_detached(move || (resolve(), ipv4_addresses())).await;
-        let Ok(all) = all else { return MachineAddresses::default() };
-        let present = BTreeSet::from_iter(all.iter().map(|(_, network)| network.addr()));
-        self.lasting.get_or_insert_with(|| present.clone()).retain(|address| present.contains(address));
-        if all != self.last || !used.is_subset(&self.used) {
-            let is_running = || processes::named(|name| MANAGERS.contains(&name)).next().is_some();
-            self.has_manager = os::run_detached(is_running).await;
-            self.ctdb_attempts_left = CTDB_ATTEMPTS;
-            self.used.extend(used);
-            self.last = all;
+        let examine = move || {
+            let resolved = resolved.or_else(|| Some(own.to_socket_addrs().ok()?.next()?.ip()));
+            let has_pacemaker = processes::named(|name| name == "pacemakerd").next().is_some();
+            (resolved, has_pacemaker, keepalived::virtual_addresses())
+        };
+        let (resolved, has_pacemaker, mut found) = os::run_detached(examine).await;
+        self.resolved = resolved;
+        let ask = |words| stdout_of(words, "", PROGRAM_TIMEOUT);
+        if !has_pacemaker {
+            self.of_pacemaker.clear();
+        } else if let Ok(printed) = ask(&["cibadmin", "--query", "--scope", "resources"]).await {
+            self.of_pacemaker = addresses_of_resources(&printed);
         }
-        if self.ctdb_attempts_left > 0 {
-            self.ctdb_attempts_left -= 1;
-            if let Ok(printed) = stdout_of(&["ctdb", "-X", "ip"], "", CTDB_TIMEOUT).await {
-                self.ctdb_attempts_left = 0;
-                self.of_ctdb = printed.split('|').flat_map(str::parse).collect();
-            }
+        if let Ok(printed) = ask(&["ctdb", "-X", "ip"]).await {
+            self.of_ctdb = printed.split('|').flat_map(str::parse).collect();
         }
-        self.judge()
-    }
-
-    fn judge(&self) -> MachineAddresses {
-        let mut known =
-            MachineAddresses { fixed: self.resolved.into_iter().collect(), moving: self.of_ctdb.clone() };
-        for (name, network) in &self.last {
-            let address = network.addr();
-            let Some((first_name, first)) = self.first_in_subnet_of(address) else { continue };
-            // Two interfaces in one subnet, as for iSCSI's multipath, do not count.
-            let is_second = first.addr() != address && (first_name == name || !has_subnet(network));
-            let has_arrived = self.lasting.as_ref().is_some_and(|lasting| !lasting.contains(&address));
-            if !is_second || !(has_arrived || self.has_manager) || known.fixed.contains(&address) {
-                continue;
-            }
-            known.moving.insert(address);
-            // A subnet may have only addresses that move.
-            if self.lasting.as_ref().is_some_and(|lasting| lasting.contains(&first.addr())) && has_arrived {
-                known.fixed.insert(first.addr());
-            }
-        }
-        known
-    }
-
-    /// The node's own address counts as the first of its subnet.
-    fn first_in_subnet_of(&self, address: IpAddr) -> Option<&Address> {
-        let subnets = self.last.iter().filter(|(_, it)| has_subnet(it) && it.contains(&address));
-        subnets.min_by_key(|(_, it)| Some(it.addr()) != self.resolved)
+        found.moving.extend(self.of_ctdb.iter().chain(&self.of_pacemaker));
+        Some(MachineAddresses { own: resolved, ..found })
     }
 }
 
-fn has_subnet(network: &IpNet) -> bool {
-    network.prefix_len() < network.max_prefix_len()
+/// The addresses of the agents IPaddr, IPaddr2 and IPv6addr, in the XML that `cibadmin` prints.
+fn addresses_of_resources(xml: &str) -> BTreeSet<IpAddr> {
+    let has_any = |text: &str, parts: [&str; 2]| parts.iter().any(|part| text.contains(part));
+    xml.split("<primitive ")
+        .filter_map(|rest| Some(rest.split_once("</primitive>")?.0))
+        .filter(|resource| has_any(resource, [r#" type="IPaddr"#, r#" type="IPv6addr""#]))
+        .flat_map(|resource| resource.split('<'))
+        .filter(|pair| has_any(pair, [r#" name="ip""#, r#" name="ipv6addr""#]))
+        .flat_map(|pair| pair.split('"').flat_map(str::parse))
+        .collect()
 }
 
 #[test]
-fn an_address_moves_only_if_something_shows_that() {
-    // The node's own address is 10.0.0.1. A plus marks an address that has arrived.
-    for (others, has_manager, moving, fixed) in [
-        ("eth0:10.0.0.9/24+", false, "10.0.0.9", ""),
-        ("eth0:10.0.0.9/24", true, "10.0.0.9", ""),
-        ("eth0:10.0.0.9/24", false, "", ""),
-        ("vrrp:10.0.0.9/32+", false, "10.0.0.9", ""),
-        ("eth1:10.0.0.9/24+", true, "", ""),
-        ("eth1:10.0.1.9/24+", true, "", ""),
-        ("eth1:10.0.1.9/32+", true, "", ""),
-        ("eth1:10.0.1.1/24 eth1:10.0.1.9/24+", false, "10.0.1.9", "10.0.1.1"),
-        ("eth1:10.0.1.8/24+ eth1:10.0.1.9/24+", false, "10.0.1.9", ""),
-    ] {
-        let (mut last, mut lasting) = (Vec::new(), BTreeSet::new());
-        for entry in others.split(' ').chain(["eth0:10.0.0.1/24"]) {
-            let (name, network) = entry.trim_end_matches('+').split_once(':').unwrap();
-            let network: IpNet = network.parse().unwrap();
-            last.push((name.to_owned(), network));
-            lasting.extend((!entry.ends_with('+')).then(|| network.addr()));
-        }
-        let resolved = "10.0.0.1".parse().ok();
-        let known =
-            Search { resolved, lasting: Some(lasting), last, has_manager, ..Search::default() }.judge();
-        assert_eq!(known.moving, moving.parse().into_iter().collect(), "{others}");
-        assert_eq!(known.fixed, fixed.parse().into_iter().chain(resolved).collect(), "{others}");
-    }
+fn only_the_address_agents_of_pacemaker_move_an_address() {
+    let xml = r#"<resources><group id="files">
+        <primitive id="power" class="stonith" type="fence_ipmilan"><instance_attributes id="a">
+            <nvpair id="b" name="ip" value="192.0.2.101"/></instance_attributes></primitive>
+        <primitive id="smbd" class="systemd" type="smbd"/>
+        <primitive id="v4" class="ocf" type="IPaddr2" provider="heartbeat"><instance_attributes id="c">
+            <nvpair id="d" name="broadcast" value="192.0.2.255"/>
+            <nvpair value="192.0.2.10" name="ip" id="e"/></instance_attributes></primitive>
+        <primitive id="v6" class="ocf" type="IPv6addr" provider="heartbeat"><instance_attributes id="f">
+            <nvpair id="g" name="ipv6addr" value="2001:db8::10"/></instance_attributes></primitive>
+    </group></resources>"#;
+    let expected = ["192.0.2.10", "2001:db8::10"].map(|address| address.parse().unwrap());
+    assert_eq!(addresses_of_resources(xml), expected.into());
 }

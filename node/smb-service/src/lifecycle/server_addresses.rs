@@ -35,8 +35,9 @@ pub(crate) async fn run(registrar: Arc<Registrar>) {
         if let Some(search) = search.as_mut().filter(|_| known.listed().is_empty()) {
             let used =
                 known.of_processes.lock().values().flat_map(|it| &it.addresses).flatten().copied().collect();
-            let found = search.look(&used).await;
-            *known.of_machine.lock() = found;
+            if let Some(found) = search.look(&used).await {
+                *known.of_machine.lock() = found;
+            }
         }
         let mut changed = match running {
             Some(running) if known.matter() => running.gate.tree_connects().ids(),

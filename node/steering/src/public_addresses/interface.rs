@@ -181,17 +181,6 @@ fn network_of(own: &InterfaceAddress) -> Option<IpNet> {
     IpNet::with_netmask(ip_of(own.address.as_ref()?)?, ip_of(own.netmask.as_ref()?)?).ok()
 }
 
-/// This machine's IPv4 addresses with their interfaces, apart from the loopback's. The first address of a
-/// subnet comes before those that were added to its interface later.
-///
-/// # Errors
-///
-/// If the interfaces cannot be listed.
-pub fn ipv4_addresses() -> io::Result<Vec<(String, IpNet)>> {
-    let all = getifaddrs()?.filter_map(|entry| Some((name_of(&entry).to_owned(), network_of(&entry)?)));
-    Ok(all.filter(|(_, network)| network.addr().is_ipv4() && !network.addr().is_loopback()).collect())
-}
-
 /// Identifies a network interface through which clients reach this machine.
 #[derive(Clone, Debug, Display)]
 pub enum Link {

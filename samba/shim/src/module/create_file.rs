@@ -221,7 +221,7 @@ pub(super) unsafe extern "C" fn create_file(
         None => create(),
     };
     if is_requested {
-        replay::forget_reused();
+        replay::after_open();
     }
     let status = REFUSAL.take().filter(|_| status != SUCCESS).unwrap_or(status);
     IS_OPENING.set(outer);
@@ -354,7 +354,7 @@ pub(super) unsafe extern "C" fn openat(
     let open = |how: &OpenHow| unsafe { vfs::smb_vfs_call_openat(handle.next(), directory, name, fsp, how) };
     let fd = match fsp.base() {
         Some(base) => depot::change_names(fsp.conn(), || Some(base.file_id()), || open(how)),
-        None => replay::open_reused(fsp, how, open).unwrap_or_else(|| open(how)),
+        None => replay::open_file(fsp, how, open),
     };
     if let Some(directory) = directory.filter(|_| fd == -1 && errno() == libc::ENOENT) {
         keeping_errno(|| lookups::missed_in(directory));

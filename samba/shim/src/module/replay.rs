@@ -6,7 +6,8 @@
 //!
 //! - If the first attempt has committed its open, the sidecar closes that. A file that it has made is reused
 //!   if it is empty and unchanged, and is otherwise opened.
-//! - If it has only been announced, the file is reused if it is empty, belongs to the user, and is not open.
+//! - If it has only been announced, the file is reused if it is empty, belongs to the user, is not open, and
+//!   [shows that the first attempt has made it](super::verifier).
 //!
 //! Samba takes a reused file for one that it has just made, and so gives it the ACL and the attributes that
 //! the first attempt may not have stored. The file is never unlinked, because a program on another machine
@@ -26,7 +27,7 @@ use shim_protocol::page::key_hash;
 use shim_protocol::{Create, Reply, Request};
 
 use super::wanted::Wanted;
-use super::{deletion, reclaim, stale_leases, stamp, sync, tree_connect};
+use super::{deletion, reclaim, stale_leases, stamp, sync, tree_connect, verifier};
 use crate::abi::errno;
 use crate::abi::smbd::{self, Conn, FileId, Fsp, Stat};
 use crate::abi::tevent::Frame;
@@ -38,6 +39,8 @@ thread_local! {
     static CREATE_GUID: Cell<Option<[u8; 16]>> = const { Cell::new(None) };
     /// The name for which the cluster has recorded the current CREATE.
     static ANNOUNCED: Cell<Option<u64>> = const { Cell::new(None) };
+    /// The CreateGuid of an announced CREATE that has yet to make its file.
+    static UNMADE: Cell<Option<[u8; 16]>> = const { Cell::new(None) };
     /// The file that the current CREATE gets when Samba tries to make one.
     static REUSED: Cell<Option<FileId>> = const { Cell::new(None) };
     /// The keys that this process has in Samba's replay cache. This is never dropped, because Samba may
@@ -80,12 +83,13 @@ pub(super) fn before_open(handle: Handle, wanted: &Wanted) -> bool {
     let create = Create { name: hash, client_guid, create_guid, directory, uid, file, lease, announces };
     let reply = connection::ask(&Request::Creating(create));
     ANNOUNCED.set((announces || matches!(reply, Some(Reply::Replayed { .. }))).then_some(hash));
+    UNMADE.set(announces.then_some(create_guid));
     let Some(Reply::Replayed { committed }) = reply else { return false };
     let stat = name.stat();
     let is_own = match committed {
         // A later change, such as a named stream, may be another client's.
         Some(known) => stamp::nanoseconds(stat.ctime.tv_sec, stat.ctime.tv_nsec) <= known.change_time_ns,
-        None => stat.uid == uid || inherits_owner(wanted),
+        None => (stat.uid == uid || inherits_owner(wanted)) && verifier::is_made_by(create_guid, &stat),
     };
     let is_undone = is_own && wanted.may_create() && reuse_if_unused(handle, wanted).is_some();
     committed.is_some() && !is_undone
@@ -120,9 +124,36 @@ fn is_empty_file(stat: &Stat) -> bool {
     (stat.size, stat.nlink, stat.mode & libc::S_IFMT) == (0, 1, libc::S_IFREG)
 }
 
-/// If Samba is about to make the file that is reused, returns a descriptor of that file. `open` passes the
-/// call to the next module.
-pub(super) fn open_reused(fsp: Fsp, how: &OpenHow, open: impl Fn(&OpenHow) -> c_int) -> Option<c_int> {
+/// Opens a file that is no stream. `open` passes the call to the next module.
+pub(super) fn open_file(fsp: Fsp, how: &OpenHow, open: impl Fn(&OpenHow) -> c_int) -> c_int {
+    if let Some(fd) = open_reused(fsp, how, &open) {
+        return fd;
+    }
+    let fd = open(how);
+    if fd != -1
+        && how.flags & libc::O_EXCL != 0
+        && let Some(create_guid) = UNMADE.take()
+    {
+        with_descriptor(fsp, fd, |stat| stat.inspect(|stat| verifier::store(create_guid, fsp, stat)));
+    }
+    fd
+}
+
+/// Lends `fd` to a handle that Samba is still opening, and calls `work` with the state of its file.
+fn with_descriptor<T>(fsp: Fsp, fd: c_int, work: impl FnOnce(Option<Stat>) -> T) -> T {
+    let mut stat = Stat::zeroed();
+    // SAFETY: the handle has no other descriptor, and gives this one back. `stat` is writable.
+    unsafe {
+        smbd::fsp_set_fd(fsp, fd);
+        let has_stat = vfs::smb_vfs_call_fstat(fsp.conn().top().next(), fsp, &raw mut stat) == 0;
+        let result = work(has_stat.then_some(stat));
+        smbd::fsp_set_fd(fsp, -1);
+        result
+    }
+}
+
+/// If Samba is about to make the file that is reused, returns a descriptor of that file.
+fn open_reused(fsp: Fsp, how: &OpenHow, open: impl Fn(&OpenHow) -> c_int) -> Option<c_int> {
     if how.flags & libc::O_CREAT == 0 {
         return None;
     }
@@ -138,24 +169,20 @@ pub(super) fn open_reused(fsp: Fsp, how: &OpenHow, open: impl Fn(&OpenHow) -> c_
         return None;
     }
     // The name may lead to another file by now.
-    let (next, mut stat) = (fsp.conn().top().next(), Stat::zeroed());
-    // SAFETY: the handle has no other descriptor, and gives this one back. `stat` is writable.
-    unsafe {
-        smbd::fsp_set_fd(fsp, fd);
-        let is_same = vfs::smb_vfs_call_fstat(next, fsp, &raw mut stat) == 0
-            && fsp.conn().file_id(&stat) == file
-            && is_empty_file(&stat);
+    with_descriptor(fsp, fd, |stat| {
+        let is_same = stat.is_some_and(|stat| fsp.conn().file_id(&stat) == file && is_empty_file(&stat));
         if !is_same {
-            vfs::smb_vfs_call_close(next, fsp);
+            // SAFETY: the handle has the descriptor, which Samba has not seen.
+            unsafe { vfs::smb_vfs_call_close(fsp.conn().top().next(), fsp) };
         }
-        smbd::fsp_set_fd(fsp, -1);
         is_same.then_some(fd)
-    }
+    })
 }
 
 /// Call this when Samba has carried out the current CREATE.
-pub(super) fn forget_reused() {
+pub(super) fn after_open() {
     REUSED.set(None);
+    UNMADE.set(None);
 }
 
 /// Whether a program on this machine has the file open for writing. The kernel then refuses a read lease. A

@@ -18,7 +18,7 @@ use crate::abi::syslog::Problem;
 use crate::abi::{release, vfs};
 use crate::connection::outbox;
 
-const NS_PER_S: i64 = 1_000_000_000;
+pub(super) const NS_PER_S: i64 = 1_000_000_000;
 
 /// For a handle with a sticky write time, returns the file's write time and whether the file's last change
 /// was a write. Returns `None` for other handles, and before Samba 4.23.
