@@ -313,6 +313,11 @@ impl SmbService {
         opens.map(|open| statedb::fnv_1a(&open.description.client_guid.0)).collect()
     }
 
+    /// See `NodeReport.managed_addresses`.
+    pub fn managed_addresses(&self) -> Vec<String> {
+        self.registrar.context.server_addresses.managed()
+    }
+
     /// See `NodeReport.has_moving_addresses`.
     pub fn has_moving_addresses(&self) -> bool {
         self.registrar.context.server_addresses.has_moving()

@@ -1,6 +1,6 @@
 //! What follows from clients that do not use the public address of their share.
 
-use proto::pb::ops::v1::{Finding, NodeStatus};
+use proto::pb::ops::v1::{Finding, NodeReport, NodeStatus};
 use statedb::Site;
 use support::health_warning::Topic;
 
@@ -38,27 +38,36 @@ impl Evidence<'_> {
     }
 }
 
-/// Returns a finding if the clients of `node` may or may not reach another node, or those of another node may
-/// not reach this one. If no address is known to move, a fixed one is in doubt too, because it may be behind a
-/// load balancer.
-pub(crate) fn unverified(node: &NodeStatus, evidence: &Evidence<'_>) -> Option<Finding> {
+/// Returns a finding if the clients of `node` may or may not reach another node. If no address is known to
+/// move, a fixed one is in doubt too, because it may be behind a load balancer.
+pub(crate) fn unverified(node: &NodeStatus, all: &[NodeStatus]) -> Option<Finding> {
     let report = node.report.as_ref().filter(|_| !node.is_remote)?;
-    let reports = evidence.nodes.iter().filter(|node| !node.is_remote).flat_map(|node| &node.report);
-    let with_moving = reports.filter(|it| it.has_moving_addresses).count();
-    let text = if report.has_clients_at_unknown_addresses
-        || (!report.clients_at_fixed_addresses.is_empty() && with_moving == 0)
-    {
+    let mut reports = all.iter().filter(|node| !node.is_remote).filter_map(|node| node.report.as_ref());
+    let is_in_doubt = report.has_clients_at_unknown_addresses
+        || (!report.clients_at_fixed_addresses.is_empty() && !reports.any(|it| it.has_moving_addresses));
+    let text = if is_in_doubt {
         "it has clients at an address that is not known to lead to another server after a failure: add a public address, or list the addresses of your own failover in [samba] failover_addresses, see docs/operating/addresses.md"
-    } else if with_moving == 1
-        && !report.has_moving_addresses
-        && has_samba(node)
-        && evidence.addresses.is_empty()
-    {
-        "nothing on it is known to take over the clients' address: start keepalived or Pacemaker there, or give it the same [samba] failover_addresses as the other server"
     } else {
-        return None;
+        &format!(
+            "no other server is known to take over its address {}: start or correct keepalived, Pacemaker or CTDB there",
+            address_without_successor(node, all)?
+        )
     };
     Some(Topic::Untried.finding(text))
+}
+
+/// An address that another program gives to `node`, and to none of the other servers in service.
+fn address_without_successor<'a>(node: &'a NodeStatus, all: &[NodeStatus]) -> Option<&'a String> {
+    let may_succeed =
+        |it: &&NodeStatus| it.node_id != node.node_id && has_samba(it) && !it.is_remote && it.drain.is_none();
+    let others = Vec::from_iter(all.iter().filter(may_succeed).flat_map(|it| &it.report));
+    let knows = |other: &NodeReport, address| match other.managed_addresses.is_empty() {
+        true => other.has_moving_addresses,
+        false => other.managed_addresses.contains(address),
+    };
+    // The lack of any other server has its own finding.
+    let mut own = node.report.as_ref().filter(|_| !others.is_empty())?.managed_addresses.iter();
+    own.find(|address| !others.iter().any(|other| knows(other, address)))
 }
 
 /// The findings about clients that are known to use the wrong address.

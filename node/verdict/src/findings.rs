@@ -68,9 +68,7 @@ pub(crate) fn gather(evidence: &Evidence<'_>) -> Vec<Finding> {
         add_standby(node, evidence, &mut all);
         all.extend(why_drained(node).map(|found| Draft::naming(node.node_id, found)));
         all.extend(about_remediation(node));
-        all.extend(
-            crate::addresses::unverified(node, evidence).map(|found| Draft::about(node.node_id, found)),
-        );
+        all.extend(crate::addresses::unverified(node, nodes).map(|found| Draft::about(node.node_id, found)));
     }
     // A standby does not have the storage mounted. So if every file server is a standby, the storage may be
     // mounted nowhere. Warn about each standby then, even if it has recently taken over successfully.

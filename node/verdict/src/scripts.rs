@@ -49,7 +49,8 @@ const STATES: &[(&str, Change)] = &[
     ("ahead", |node| node.report.iter_mut().for_each(|it| it.applied_index = Some(1_000_000))),
     ("relaxed", |node| node.report.iter_mut().for_each(|it| it.relaxed_shares = vec!["a".into()])),
     ("guests", |node| node.report.iter_mut().for_each(|it| it.non_durable_count = 3)),
-    ("moving", |node| node.report.iter_mut().for_each(|it| it.has_moving_addresses = true)),
+    ("managed", |node| node.report.iter_mut().for_each(|it| it.managed_addresses = vec!["::10".into()])),
+    ("mistyped", |node| node.report.iter_mut().for_each(|it| it.managed_addresses = vec!["::11".into()])),
     ("working", |node| node.report.iter_mut().for_each(|it| it.serves_requests = true)),
     ("isolated", |node| {
         node.report.iter_mut().for_each(|it| it.reaches.values_mut().for_each(|it| *it = false))

@@ -1,6 +1,7 @@
 //! What a replayed CREATE must not get, and what a reclaim that crashes `smbd` costs.
 
-use std::os::unix::fs::{MetadataExt, chown};
+use std::io::Write;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, chown};
 
 use harness::smb_client::CreateAction;
 
@@ -47,6 +48,7 @@ async fn a_replay_never_gets_a_file_that_somebody_else_has_made() {
             "by another user",
             "by a writer",
             "by a program that takes a lock",
+            "by a local rename",
             "by a program that has yet to write",
             r"replaced\by a rename of the directory",
         ] {
@@ -75,19 +77,22 @@ async fn a_replay_never_gets_a_file_that_somebody_else_has_made() {
         let user = scene.path("by a rename").metadata().unwrap().uid();
         fs::rename(scene.path("replaced"), scene.path("former")).unwrap();
         make_dir(&scene.path("replaced"));
-        for (name, uid, contents) in [
-            ("by another user", user + 1, &b""[..]),
-            ("by a writer", user, NEW),
-            ("by a program that takes a lock", user, b""),
-            ("by a program that has yet to write", user, b""),
-            ("replaced/by a rename of the directory", user, b""),
-        ] {
-            make_file(&scene.path(name), contents);
+        // All but the lock file look like files that Samba has just made.
+        let make = |name, uid, mode, contents: &[u8]| {
+            let mut options = fs::File::options();
+            let mut file = options.write(true).create_new(true).mode(mode).open(scene.path(name)).unwrap();
             chown(scene.path(name), Some(uid), None).unwrap();
-            // Each of the others has a reason of its own, although it has the mode of Samba's files.
-            set_mode(&scene.path(name), if name.ends_with("lock") { 0o644 } else { 0o744 });
-        }
-        let _writer = fs::File::create(scene.path("by a program that has yet to write")).unwrap();
+            file.write_all(contents).unwrap();
+            file.set_len(contents.len() as u64).unwrap();
+            file
+        };
+        make("by another user", user + 1, 0o744, b"");
+        make("by a writer", user, 0o744, NEW);
+        make("by a program that takes a lock", user, 0o644, b"");
+        make("replaced/by a rename of the directory", user, 0o744, b"");
+        make("older", user, 0o744, b"").set_modified(std::time::UNIX_EPOCH).unwrap();
+        fs::rename(scene.path("older"), scene.path("by a local rename")).unwrap();
+        let _writer = make("by a program that has yet to write", user, 0o744, b"");
 
         for (client, request) in attempts {
             let replayed =

@@ -124,7 +124,7 @@ fn a_failover_is_unverified_while_keepalived_runs_on_one_server_only() {
         cluster.wait_until("the control", 2, |it| it.is_protected && counts(it) == (1, 1)).await.unwrap();
 
         drop(standby);
-        let is_named = |status: &StatusResponse| warns_of(status, "take over the clients' address");
+        let is_named = |status: &StatusResponse| warns_of(status, "take over its address 192.0.2.100");
         let status = cluster.wait_until("the warning", 2, is_named).await.unwrap();
         assert!(!status.is_protected && status.condition() == Condition::Unverified, "{status:?}");
     });

@@ -93,7 +93,7 @@ impl Pair {
                         server.output(&format!("{} >&2 && holdfast status --output json", self.is_eligible));
                     let status: serde_json::Value =
                         serde_json::from_slice(&status.stdout).unwrap_or_default();
-                    let doubts_address = ["failover_addresses", "fixed address"]
+                    let doubts_address = ["is known to", "not known to lead", "fixed address"]
                         .iter()
                         .any(|it| status.to_string().contains(it));
                     status["failure_tolerance"] == 1 && !doubts_address

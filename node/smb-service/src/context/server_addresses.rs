@@ -76,6 +76,12 @@ impl ServerAddresses {
         !self.listed().is_empty() || !self.of_machine.lock().moving.is_empty()
     }
 
+    /// See `NodeReport.managed_addresses`.
+    pub(crate) fn managed(&self) -> Vec<String> {
+        let is_current = self.listed().is_empty();
+        self.of_machine.lock().moving.iter().filter(|_| is_current).map(ToString::to_string).collect()
+    }
+
     /// All addresses that move, if they are known. The public ones replace the declared ones, which may be
     /// the chart's default.
     pub(crate) fn listed(&self) -> Vec<IpNet> {

@@ -18,7 +18,7 @@ const PROGRAM_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the answers count, unless a client uses a new address.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// What the programs have answered. A program that fails keeps its last answer.
+/// What the programs have answered. A program that runs, but fails, keeps its last answer.
 #[derive(Default)]
 pub(crate) struct Search {
     /// The node's address in the cluster, with its port.
@@ -28,7 +28,8 @@ pub(crate) struct Search {
     /// The addresses to which clients have been connected.
     used: BTreeSet<IpAddr>,
     of_ctdb: BTreeSet<IpAddr>,
-    of_pacemaker: BTreeSet<IpAddr>,
+    /// The resources of Pacemaker, in XML.
+    resources: String,
 }
 
 impl Search {
@@ -46,21 +47,25 @@ impl Search {
         let (own, resolved) = (self.own.clone(), self.resolved);
         let examine = move || {
             let resolved = resolved.or_else(|| Some(own.to_socket_addrs().ok()?.next()?.ip()));
-            let has_pacemaker = processes::named(|name| name == "pacemakerd").next().is_some();
-            (resolved, has_pacemaker, keepalived::virtual_addresses())
+            let runs = |program| processes::named(|name| name == program).next().is_some();
+            (resolved, runs("pacemakerd"), runs("ctdbd"), keepalived::virtual_addresses())
         };
-        let (resolved, has_pacemaker, mut found) = os::run_detached(examine).await;
+        let (resolved, has_pacemaker, has_ctdbd, mut found) = os::run_detached(examine).await;
         self.resolved = resolved;
         let ask = |words| stdout_of(words, "", PROGRAM_TIMEOUT);
         if !has_pacemaker {
-            self.of_pacemaker.clear();
+            self.resources.clear();
         } else if let Ok(printed) = ask(&["cibadmin", "--query", "--scope", "resources"]).await {
-            self.of_pacemaker = addresses_of_resources(&printed);
+            self.resources = printed;
         }
-        if let Ok(printed) = ask(&["ctdb", "-X", "ip"]).await {
-            self.of_ctdb = printed.split('|').flat_map(str::parse).collect();
+        // `ctdbd` may be in another container.
+        match ask(&["ctdb", "-X", "ip"]).await {
+            Ok(printed) => self.of_ctdb = printed.split('|').flat_map(str::parse).collect(),
+            Err(_) if has_ctdbd => {}
+            Err(_) => self.of_ctdb.clear(),
         }
-        found.moving.extend(self.of_ctdb.iter().chain(&self.of_pacemaker));
+        found.moving.extend(self.of_ctdb.iter().copied().chain(addresses_of_resources(&self.resources)));
+        found.may_lack_some |= [" template=", " id-ref="].iter().any(|it| self.resources.contains(it));
         Some(MachineAddresses { own: resolved, ..found })
     }
 }

@@ -614,6 +614,11 @@ impl<'a> Fsp<'a> {
     /// The handle's file descriptor. Returns `None` if the share bypasses the kernel (as with `vfs_ceph`), or
     /// for a named stream that is not stored as a separate file.
     pub(crate) fn kernel_descriptor(self) -> Option<RawFd> {
+        self.kernel_descriptor_for(&self.name().stat())
+    }
+
+    /// Like [`Self::kernel_descriptor`], for a file whose state Samba may not have read yet.
+    pub(crate) fn kernel_descriptor_for(self, file: &Stat) -> Option<RawFd> {
         if self.conn().bypasses_kernel() {
             return None;
         }
@@ -624,7 +629,7 @@ impl<'a> Fsp<'a> {
             let is_known = libc::fstat(descriptor, &mut stat) == 0
                 && match self.name().stream() {
                     Some(_) => stat.st_mode & libc::S_IFMT == libc::S_IFREG,
-                    None => stat.st_ino == self.name().stat().inode,
+                    None => stat.st_ino == file.inode,
                 };
             is_known.then_some(descriptor)
         }

@@ -58,6 +58,7 @@ pub(super) fn begin_create(durable: Option<(Conn, [u8; 16])>) {
 /// Returns true if the earlier attempt has made the file, and the file has to be opened as it is.
 pub(super) fn before_open(handle: Handle, wanted: &Wanted) -> bool {
     let Wanted { conn, name, lease, .. } = *wanted;
+    UNMADE.set(None);
     let (Some(share), Some(page)) = (tree_connect::protection(conn), self_fence::page()) else {
         return false;
     };

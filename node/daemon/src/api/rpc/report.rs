@@ -157,6 +157,7 @@ impl Parts {
             non_durable_count: service.map_or(0, |service| service.non_durable_count()),
             clients_at_fixed_addresses: service.map(|it| it.clients_at_fixed_addresses()).unwrap_or_default(),
             has_clients_at_unknown_addresses: service.is_some_and(|it| it.has_clients_at_unknown_addresses()),
+            managed_addresses: service.map(|it| it.managed_addresses()).unwrap_or_default(),
             has_moving_addresses: service.is_some_and(|it| it.has_moving_addresses()),
             needs_sole_open: layout.is_some_and(|layout| !layout.reclaims_beside_other_opens),
             closes_locked_opens: layout.is_some_and(|layout| !layout.keeps_locks_without_write_caching),

@@ -35,7 +35,11 @@ pub(super) fn virtual_addresses() -> MachineAddresses {
 
 fn file_in(command_line: &str) -> &str {
     let mut words = command_line.split('\0');
-    let value = words.find_map(|word| ["--use-file", "-f"].iter().find_map(|it| word.strip_prefix(it)));
+    let value = words.find_map(|word| match word.strip_prefix("--") {
+        Some(long) => long.strip_prefix("use-file"),
+        // Short options without a value may precede it in the same word.
+        None => word.strip_prefix('-')?.trim_start_matches(['n', 'l', 'D', 'P', 'R', 'd']).strip_prefix('f'),
+    });
     match value {
         Some("") => words.next().unwrap_or_default(),
         Some(value) => value.trim_start_matches('='),
@@ -44,6 +48,7 @@ fn file_in(command_line: &str) -> &str {
 }
 
 fn read(file: &str) -> Option<String> {
+    fs::metadata(file).ok().filter(|it| it.is_file() && it.uid() == 0)?;
     let mut bytes = Vec::new();
     let len = File::open(file).ok()?.take(FILE_LEN_MAX + 1).read_to_end(&mut bytes).ok()?;
     (len as u64 <= FILE_LEN_MAX).then(|| String::from_utf8_lossy(&bytes).into_owned())
@@ -91,7 +96,7 @@ fn only_the_virtual_addresses_move() {
 
 #[test]
 fn the_file_is_that_of_the_command_line() {
-    for words in ["-f\0/a", "-f/a", "--use-file\0/a", "--dont-fork\0--use-file=/a"] {
+    for words in ["-f\0/a", "-f/a", "-nf\0/a", "--use-file\0/a", "--dont-fork\0--use-file=/a"] {
         assert_eq!(file_in(&format!("keepalived\0{words}\0")), "/a");
     }
     assert_eq!(file_in("keepalived\0--dont-fork\0"), DEFAULT_FILE);
