@@ -1,7 +1,10 @@
 //! Follows the guides to add Holdfast to a working Pacemaker or keepalived pair. One open file then has to
 //! survive a series of faults.
 
+use std::os::unix::fs::MetadataExt;
 use std::thread;
+
+use harness::volume::{FileSystem, Volume};
 
 use crate::booted::{MACHINES, Machine, Step, connect, follow, in_own_network, package, steps};
 use crate::prelude::*;
@@ -210,11 +213,15 @@ fn running(command: &str) -> impl FnOnce(&mut Machine) {
     move |machine| drop(machine.run(command))
 }
 
-/// Puts the pair under Pacemaker. The storage is a bind mount, so the standby lacks the files.
-fn start_pacemaker(pair: &Pair) {
+/// Puts the pair under Pacemaker, which moves `volume` as it would that of a SAN.
+fn start_pacemaker(pair: &Pair, volume: &Volume) {
+    let device = volume.dir().metadata().unwrap().dev();
+    let (major, minor) = (nix::sys::stat::major(device), nix::sys::stat::minor(device));
     let dir = pair.site.dir().display();
     let share = pair.site.share_dir().display().to_string();
     for server in pair.servers() {
+        // systemd shares the mounts with the sidecar's sandbox on a real machine, but not in a container.
+        server.run(&format!("mknod /dev/san b {major} {minor} && mount --make-rshared /"));
         let agent = concat!(env!("CARGO_MANIFEST_DIR"), "/production/fence_test");
         fs::copy(agent, server.path("/usr/sbin/fence_test")).unwrap();
         server.run(&format!(
@@ -227,8 +234,8 @@ fn start_pacemaker(pair: &Pair) {
          pcs host auth files1 files2 -u hacluster -p secret
          pcs cluster setup files files1 files2 --start --wait=180
          pcs stonith create power fence_test dir={dir} pcmk_host_list=files1,files2
-         pcs resource create storage ocf:heartbeat:Filesystem device={share} directory=/srv/data \
-           fstype=none options=bind force_unmount=safe --group files"
+         pcs resource create storage ocf:heartbeat:Filesystem device=/dev/san directory=/srv/data \
+           fstype=ext4 force_unmount=safe --group files"
     ));
     let resources = steps(pair.guide, "The pair").remove(0).block;
     for command in resources.lines().filter(|line| line.contains("create smbd") || line.contains(ADDRESS)) {
@@ -240,6 +247,7 @@ fn start_pacemaker(pair: &Pair) {
     Samba,
     Networks,
     Systemd,
+    Ext4,
     Manual,
     Packages(&["pacemaker", "pacemaker-cli-utils", "pcs", "resource-agents", "kmod", "libxml2-utils"]),
     Packages(&["corosync", "corosync-qdevice", "corosync-qnetd", "nftables"])
@@ -248,7 +256,10 @@ fn under_pacemaker_every_fault_ends_at_the_other_node() {
     in_own_network(async {
         let is_eligible = r#"attrd_updater --query --name holdfast-ready | grep 'value="1"'"#;
         let mut pair = Pair::boot("pacemaker.md", is_eligible);
-        start_pacemaker(&pair);
+        // The machines have booted, so they do not inherit this mount.
+        let point = tempfile::tempdir().unwrap();
+        let volume = Volume::mount(FileSystem::Ext4, point.path()).unwrap();
+        start_pacemaker(&pair, &volume);
         let standby = "pcs node standby";
         let unstandby = "pcs node unstandby --wait=180";
         pair.plain_samba_loses_the_handle(standby, unstandby).await;
