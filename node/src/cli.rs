@@ -47,6 +47,7 @@ mod shares;
 mod status;
 mod token;
 mod ui;
+mod volume;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -148,6 +149,9 @@ enum Verb {
     /// Checks the quorum, forces this node to serve alone without one, or restores normal operation.
     #[command(subcommand)]
     Quorum(quorum::Quorum),
+    /// Repairs the volume that Holdfast moves, and acts as DRBD's fence handler.
+    #[command(subcommand)]
+    Volume(volume::Volume),
     /// Lists the supported Samba versions.
     #[command(subcommand)]
     Samba(samba_check::Samba),
@@ -182,7 +186,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Set up", &["init", "join", "token", "addresses", "dfs"]),
     ("Look", &["status", "handles", "failovers", "events", "ui"]),
     ("Maintain", &["nodes", "shares", "drill", "settings", "config", "backup", "pki", "leader"]),
-    ("Repair", &["doctor", "quorum", "restore", "databases", "samba", "report"]),
+    ("Repair", &["doctor", "quorum", "volume", "restore", "databases", "samba", "report"]),
     ("For services and packages", &["run", "clusterd", "container", "ready", "completions", "man"]),
 ];
 
@@ -251,6 +255,7 @@ pub fn main(newest_version: ClusterVersion) -> ExitCode {
         Verb::Config(config) => config::run(&config),
         Verb::Leader(leader) => leader::run(&leader),
         Verb::Quorum(quorum) => quorum::run(&quorum),
+        Verb::Volume(volume) => volume::run(&volume),
         Verb::Samba(command) => samba_check::run(&command),
         Verb::Pki(pki) => pki::run(&pki),
         Verb::Doctor(doctor) => return as_check(doctor::run(&doctor)),

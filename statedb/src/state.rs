@@ -54,6 +54,7 @@ mod storage;
 mod storage_client;
 mod time;
 mod transition;
+mod volume;
 
 pub use address_list::AddressList;
 pub use arbiter::Arbiter;
@@ -99,6 +100,7 @@ pub use staging::first_part;
 pub use storage_client::{StorageChange, StorageClient, StorageState};
 pub use time::{Millis, Timestamp};
 pub use transition::{Loss, Transition, TransitionKind};
+pub use volume::{VolumeChange, VolumeRole};
 
 use open_table::OpenTable;
 
@@ -247,6 +249,7 @@ impl State {
             }
             Command::ChangeDatabases(change) => Ok(self.change_databases(change)),
             Command::ChangeStorage { node, after, change } => Ok(self.change_storage(*node, *after, change)),
+            Command::ChangeVolume { node, after, change } => Ok(self.change_volume(*node, *after, *change)),
             Command::ChangeFenceTarget(change) => Ok(self.change_fence_target(change)),
             Command::ClientsWait { owner, wait } => Ok(self.set_clients_wait(*owner, *wait)),
             Command::FilesExamined { node, files } => Ok(self.files_examined(*node, files)),

@@ -53,6 +53,7 @@ use support::os;
 use support::ports::Ports;
 use support::tasks::{self, spawn_lasting, spawn_until};
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Endpoint, Server};
@@ -346,6 +347,9 @@ async fn start_parts(
         replica.clone(),
         Arc::clone(&lease),
     );
+    let mut storage = config.storage.clone();
+    // A remote node inherits the main site's settings, but not its volumes.
+    storage.iter_mut().filter(|_| config.is_remote()).for_each(|storage| storage.volumes.clear());
     let smbd = service::Context {
         clusterd,
         server_addresses: Arc::new(service::ServerAddresses::new(
@@ -354,7 +358,8 @@ async fn start_parts(
             config.samba.iter().flat_map(|samba| &samba.failover_addresses).map(|it| it.0).collect(),
         )),
         generation: raft.generation(),
-        fences_storage: config.storage.as_ref().is_some_and(|storage| storage.kind.needs_fence()),
+        fences_storage: storage.as_ref().is_some_and(|storage| storage.needs_fence()),
+        has_volume: storage.iter().any(|it| !it.volumes.is_empty()).then(watch::Sender::default),
         orders_writes: config.storage.as_ref().is_some_and(|storage| storage.kind.orders_writes()),
         storage_mounts: config.storage.iter().flat_map(|storage| storage.mounts.clone()).collect(),
         ..service::Context::new(replica, lease, history, config.node.hooks_dir.clone(), &config.node.data_dir)
@@ -365,7 +370,7 @@ async fn start_parts(
     _ = std::fs::create_dir_all(memory_dir);
     Ok(Parts {
         storage: Storage::new(
-            config.storage.clone(),
+            storage,
             &config.node.data_dir,
             memory_dir,
             storage_context::new(&smbd, &smb_service),

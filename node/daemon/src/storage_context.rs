@@ -21,6 +21,7 @@ pub(crate) fn new(context: &service::Context, service: &Arc<OnceLock<Arc<SmbServ
         survey: Arc::clone(&context.survey),
         checks: Arc::clone(&context.checks),
         storage_ids: context.storage_ids.clone(),
+        has_volume: context.has_volume.clone().unwrap_or_default(),
         client_wait_max: smb_service::HELD_MAX,
         server: Box::new(LocalSamba { context: context.clone(), service: Arc::clone(service) }),
     }

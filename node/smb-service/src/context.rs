@@ -87,6 +87,8 @@ pub struct Context {
     pub generation: (u64, u64),
     /// Whether the storage needs a fence. If so, clients wait until this node is attached to the storage.
     pub fences_storage: bool,
+    /// Whether the volume that Holdfast moves is mounted here. `None` if it moves none.
+    pub has_volume: Option<watch::Sender<bool>>,
     /// Whether the storage is CephFS: see [`statedb::FenceTerms::orders_writes`].
     pub orders_writes: bool,
     /// The CephFS fsid that `smbd` last reported for each share and mount point. The fsid is `None` if `smbd`
@@ -129,6 +131,7 @@ impl Context {
             awaited_commits: Counter::default(),
             generation: (0, 0),
             fences_storage: false,
+            has_volume: None,
             orders_writes: false,
             storage_ids: watch::Sender::default(),
             storage_mounts: Arc::default(),

@@ -14,7 +14,8 @@ use daemon::setup::tokens::{self, Terms, Tokens};
 use proto::pb::join::v1::Site;
 use steering::public_addresses::interface::Interface;
 use steering::public_addresses::{PublicAddressConfig, check_is_unused};
-use storage::config::{StorageKind, decisive, recognise, section};
+use storage::config::{StorageKind, decisive, recognise, section, volumes_line};
+use storage::volume::volumes_under;
 use support::mounts::Mounts;
 
 use super::activation::{Activation, Consent, OnFailure, Position, is_interactive};
@@ -218,7 +219,11 @@ impl Init {
             .context("cannot read smb.conf; run this command on a file server whose Samba works")?;
         let mounts = Mounts::read().context("cannot read the mounts")?;
         let shares = recognise(&conf.shares, &Default::default(), &mounts);
-        let local = LocalShares::find(&conf, mounts);
+        let volumes =
+            ask(volumes_under(&conf.shares, &mounts, self.storage)).context("nothing was written")?;
+        self.storage = self.storage.or(volumes.as_ref().map(|(kind, _)| *kind));
+        let volumes = volumes.map(|(_, volumes)| volumes).unwrap_or_default();
+        let local = LocalShares::find(&conf, mounts).without(&conf, &volumes);
         if let Some(point) = local.unmounted.as_ref().filter(|_| !self.preflight.ignore_problems) {
             bail!(
                 "{} is in /etc/fstab and has a share, but is not mounted, so nothing was written. Mount it, or give --ignore-problems",
@@ -228,8 +233,16 @@ impl Init {
         self.storage = self.storage.or(decisive(&shares).map(|share| share.kind));
         if self.storage.is_none() && is_interactive() {
             self.storage = Some(choose("What keeps a dead file server from writing to the storage?", None)?);
+            // A shared disk has yet to be examined.
+            if self.storage == Some(StorageKind::SharedDisk) {
+                return self.examine();
+            }
         }
         let found = match self.storage {
+            Some(kind) if !volumes.is_empty() => {
+                let points = Vec::from_iter(volumes.iter().map(|volume| &*volume.mount)).join(", ");
+                format!("The storage is {kind}. Holdfast mounts {points} on one file server at a time")
+            }
             Some(kind) if kind.needs_fence() => {
                 format!("The storage is {kind}. Each file server needs its fence")
             }
@@ -253,6 +266,14 @@ impl Init {
         print(&format!("The topology is {}.", name_of(&template.topology)))?;
         print(&format!("{found}:\n/usr/share/doc/holdfast/docs/operating/storage.md\n{}", local.message()))?;
         template.storage = self.storage.map(|kind| section(kind, &shares)).unwrap_or_default();
+        if !volumes.is_empty() {
+            ensure!(
+                matches!(template.topology, Topology::ActivePassive | Topology::Separate)
+                    && !self.public_addresses.is_empty(),
+                "a volume that Holdfast moves needs --public-address, and the topology active-passive or separate, so nothing was written"
+            );
+            template.storage.push(volumes_line(&volumes)?);
+        }
         template.unprotected_shares = local.certain;
         Ok(template)
     }

@@ -174,6 +174,9 @@ fn prepare(join: &Join, token: &Token, address: &str, preview: &Preview) -> anyh
     );
     if token.is_file_server && !remote {
         preflight.check_fence(&config)?;
+        if let Some(storage) = config.storage.as_ref().filter(|_| !preflight.ignore_problems) {
+            ask(storage::volume::check_standby(storage))?;
+        }
     }
     mention_slow_disk(&config)?;
     if let Some(samba) = &config.samba {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use samba::config::{HOMES, SambaConfig, ShareSection};
+use storage::volume::VolumeConfig;
 use support::mounts::{Mount, Mounts};
 
 /// The mount points at which installers commonly create separate system partitions.
@@ -64,6 +65,15 @@ impl LocalShares {
             }
         }
         found
+    }
+
+    /// Leaves out the shares on `volumes`, which look local but move.
+    pub(super) fn without(mut self, conf: &SambaConfig, volumes: &[VolumeConfig]) -> Self {
+        for share in conf.shares.iter().filter(|share| volumes.iter().any(|volume| volume.has(share))) {
+            self.certain.retain(|name| name != share.name.as_str());
+            self.possible.retain(|name| name != share.name.as_str());
+        }
+        self
     }
 
     /// Returns a message that tells the administrator which shares were excluded from protection, and which

@@ -235,7 +235,13 @@ impl OwnAddresses {
                 self.list.get().iter().map(|entry| owner_of(state, &entry.address)).collect();
             let moving =
                 Vec::from_iter(self.list.get().iter().map(|it| state.is_address_moving(&key(&it.address))));
-            (owners, moving, state.is_drained(self.replica.id()), state.settings().copied())
+            (
+                owners,
+                moving,
+                state.is_drained(self.replica.id()),
+                state.settings().copied(),
+                state.volume_holder(),
+            )
         };
         loop {
             lease.mark_unchanged();
@@ -582,15 +588,19 @@ impl OwnAddresses {
         };
         let acquire =
             |address: &IpAddr| Command::MoveAddress { address: key(address), from: None, to: Some(own) };
-        let later = TURN_LASTS * *self.turn.borrow() as u32;
+        let turn = *self.turn.borrow();
         self.replica.read(|state| {
+            // The volume's holder has nobody to wait for.
+            let later = if state.moves_volume() { Duration::ZERO } else { TURN_LASTS * turn as u32 };
             let is_drained = state.is_drained(own.node);
             let groups = groups(state, &machine.checked);
             let has_failed = |group: &AddressGroup| {
                 group.addresses.iter().any(|address| machine.failed.contains_key(address))
             };
             let unusable = groups.iter().filter(|group| {
-                (is_drained && !self.has_samba) || (has_failed(group) && shares_of(state, own, group) == 0)
+                (is_drained && !self.has_samba)
+                    || state.volume_holder().is_some_and(|holder| holder != own.node)
+                    || (has_failed(group) && shares_of(state, own, group) == 0)
             });
             let mut unusable = unusable.flat_map(|group| &group.addresses);
             if let Some(address) = unusable.find(|address| owner_of(state, address) == Some(own)) {
@@ -692,7 +702,7 @@ pub fn holder_elsewhere(
 /// has had an owner since this sidecar started.
 fn taken_after(state: &State, group: &AddressGroup, own: Owner, is_first: bool) -> Option<Duration> {
     let before = takers(state, group).iter().position(|taker| *taker == own)?;
-    let is_left_to = |node| node != own.node && !state.is_drained(node);
+    let is_left_to = |node| node != own.node && !state.is_drained(node) && !state.moves_volume();
     let left_to_preferred = match group.preferred_node {
         Some(node) if is_first && is_left_to(node) && shares_of(state, own, group) == 0 => {
             LEFT_TO_PREFERRED_FOR
@@ -745,7 +755,8 @@ fn candidates(state: &State) -> Vec<Owner> {
     let up = state
         .nodes()
         .filter(|(id, _)| !state.is_remote(*id))
-        .filter(|(id, node)| node.can_serve() && node.drained_at.is_none() && !has_ctdbd(state, *id));
+        .filter(|(id, node)| node.can_serve() && node.drained_at.is_none() && !has_ctdbd(state, *id))
+        .filter(|(id, _)| !state.moves_volume() || state.volume_holder() == Some(*id));
     up.map(|(id, node)| Owner { node: id, incarnation: node.incarnation }).collect()
 }
 

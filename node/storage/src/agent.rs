@@ -157,6 +157,11 @@ fn host_of(replica: &Replica, node: NodeId) -> Result<String> {
 }
 
 impl Agents {
+    /// Whether an agent is configured for `node`.
+    pub(crate) fn can_fence(&self, node: NodeId) -> bool {
+        host_of(&self.replica, node).and_then(|host| self.of(&host)).is_ok_and(|it| !it.agents.is_empty())
+    }
+
     async fn unfence_this_machine(&self) -> Result<()> {
         // A missing options file must not keep this node from serving. The periodic check reports it.
         for agent in self.of(&host_name()).unwrap_or_default().agents {

@@ -38,7 +38,7 @@ impl Storage {
     /// Looks for other programs on the shares' mounts. Runs forever, unless there is no fence, or one that
     /// hits the whole machine, where a separate mount would not help them.
     pub(crate) async fn watch_bystanders(&self) {
-        if self.driver().is_some() && !self.fence_hits_whole_machine() {
+        if self.driver().is_some() && !self.fence_hits_whole_machine() && self.volumes.is_none() {
             tokio::join!(self.search_repeatedly(), self.sync_for_unseen_programs());
         }
     }
@@ -149,30 +149,50 @@ impl Storage {
     }
 }
 
-/// For each mount point, returns the names of the programs that use the mount, apart from those in
-/// `OWN_PROGRAMS`. A program uses a mount if it has an open file or its working directory there. Access
-/// through a bind mount or from a container counts too, because it goes through the same storage client. The
-/// call blocks.
+/// A process that uses a mount.
+pub(crate) struct User {
+    pub(crate) pid: u32,
+    pub(crate) name: String,
+    point: String,
+}
+
+impl User {
+    /// Whether it is one of `OWN_PROGRAMS`.
+    pub(crate) fn is_own(&self) -> bool {
+        OWN_PROGRAMS.iter().any(|own| self.name.starts_with(own))
+    }
+}
+
+/// For each mount point, returns the names of the other programs that use the mount. The call blocks.
 fn of(mounts: &[Mount]) -> BTreeMap<String, BTreeSet<String>> {
     let mut found = BTreeMap::<_, BTreeSet<_>>::new();
+    for user in users_of(mounts).into_iter().filter(|user| !user.is_own()) {
+        found.entry(user.point).or_default().insert(user.name);
+    }
+    found
+}
+
+/// Returns the processes that have an open file, their program or their working directory in one of `mounts`.
+/// Access through a bind mount or from a container counts too, because it goes through the same storage
+/// client. The call blocks.
+pub(crate) fn users_of(mounts: &[Mount]) -> Vec<User> {
+    let mut found = Vec::new();
     let mut namespaces = BTreeMap::new();
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     for pid in entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok()) {
-        let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
         let Ok(namespace) = fs::read_link(format!("/proc/{pid}/ns/mnt")) else { continue };
         // The sidecar's own children probe and sync the mounts.
-        let is_child =
-            || ProcStat::of(pid.into()).ok().flatten().is_none_or(|it| it.parent == std::process::id());
-        if OWN_PROGRAMS.iter().any(|own| name.starts_with(own)) || is_child() {
+        let own = std::process::id();
+        if pid == own || ProcStat::of(pid.into()).ok().flatten().is_none_or(|it| it.parent == own) {
             continue;
         }
         let table =
             namespaces.entry(namespace).or_insert_with(|| Mounts::of_process(pid).unwrap_or_default());
-        for path in paths_in_use(pid) {
-            let device = path.ancestors().find_map(|above| table.at(above)).map(|mount| mount.device);
-            for mount in mounts.iter().filter(|mount| Some(mount.device) == device) {
-                found.entry(mount.point.to_string()).or_default().insert(name.trim_end().to_owned());
-            }
+        let device = |path: PathBuf| Some(path.ancestors().find_map(|above| table.at(above))?.device);
+        let devices = BTreeSet::from_iter(paths_in_use(pid).filter_map(device));
+        for mount in mounts.iter().filter(|mount| devices.contains(&mount.device)) {
+            let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+            found.push(User { pid, name: name.trim_end().to_owned(), point: mount.point.to_string() });
         }
     }
     found
@@ -180,6 +200,7 @@ fn of(mounts: &[Mount]) -> BTreeMap<String, BTreeSet<String>> {
 
 fn paths_in_use(pid: u32) -> impl Iterator<Item = PathBuf> {
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-    let links = descriptors.map(|entry| entry.path()).chain([format!("/proc/{pid}/cwd").into()]);
+    let others = ["cwd", "exe"].map(|name| format!("/proc/{pid}/{name}").into());
+    let links = descriptors.map(|entry| entry.path()).chain(others);
     links.filter_map(|link| link.read_link().ok()).filter(|path| path.is_absolute())
 }

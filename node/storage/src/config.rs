@@ -12,6 +12,8 @@ use statedb::{Directory, ShareName};
 use support::health_warning::Topic;
 use support::mounts::{KERNEL_FILE_SYSTEMS, Mount, Mounts};
 
+use crate::volume::VolumeConfig;
+
 /// The upper limit for `fence_timeout_ms` and `fence_after_ms`. Few clients would wait longer.
 pub(crate) const FENCE_TIMEOUT_MAX_MS: u64 = 120_000;
 
@@ -35,6 +37,10 @@ pub struct StorageConfig {
     /// through a VFS module.
     #[serde(default)]
     pub mounts: Vec<String>,
+    /// The volumes that Holdfast mounts on one file server at a time, for the kinds `drbd` and `shared-disk`.
+    /// `holdfast init` writes the list. Without it, a hook or a cluster manager has to move DRBD.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<VolumeConfig>,
     /// The administrator's statement that only Samba uses its mounts of CephFS, or its proxy. Nothing else
     /// can show that, because a program may begin to write while its machine is cut off.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -71,20 +77,22 @@ pub enum StorageKind {
     Cephfs,
     /// GlusterFS. A failover waits for the volume's TCP timeouts.
     Glusterfs,
-    /// DRBD, which fences by itself. Its replicas are checked.
+    /// DRBD on the disks of two file servers. A replica that has missed a write is never used.
     Drbd,
     /// Storage such as OCFS2 or GFS2, where a lock manager or Pacemaker fences a dead node before the other
     /// nodes can use the storage.
     SelfFencing,
     /// A fence agent, or a program with the same interface, cuts off a dead node's power or its storage.
     FenceAgent,
+    /// One disk that two file servers reach. A SCSI reservation shuts a dead node out.
+    SharedDisk,
 }
 
 impl StorageKind {
-    /// Whether Holdfast has to fence dead nodes from this storage, because nothing else does.
+    /// Whether all nodes mount this storage, and Holdfast has to fence the dead ones from it.
     #[must_use]
     pub fn needs_fence(self) -> bool {
-        !matches!(self, Self::Drbd | Self::SelfFencing)
+        !matches!(self, Self::Drbd | Self::SharedDisk | Self::SelfFencing)
     }
 
     /// See [`statedb::FenceTerms::orders_writes`].
@@ -136,18 +144,23 @@ impl StorageKind {
             _ => "run the nodes on machines with a fence agent, or use CephFS with Samba's module ceph_new",
         }
     }
-
-    /// Returns a message if a replica of the storage is out of date. This applies only to DRBD, where each
-    /// node has its own replica.
-    pub(crate) async fn outdated_replica(self) -> Option<String> {
-        match self {
-            Self::Drbd => crate::drbd::outdated_replica().await,
-            _ => None,
-        }
-    }
 }
 
 impl StorageConfig {
+    /// Whether Holdfast fences dead nodes from this storage.
+    #[must_use]
+    pub fn needs_fence(&self) -> bool {
+        self.kind.needs_fence() || !self.volumes.is_empty()
+    }
+
+    /// Returns a message if a replica of DRBD is out of date, where another program moves it.
+    pub(crate) async fn outdated_replica(&self) -> Option<String> {
+        match self.kind {
+            StorageKind::Drbd if self.volumes.is_empty() => crate::volume::drbd::outdated_replica().await,
+            _ => None,
+        }
+    }
+
     /// Whether all nodes can use the storage at the same time. If not, the storage may move to another node
     /// during a failover.
     #[must_use]
@@ -179,9 +192,20 @@ impl StorageConfig {
         }
         if !self.kind.needs_fence() && !self.mounts.is_empty() {
             problems.push(format!(
-                "[storage] mounts: Holdfast mounts no storage of kind {}; remove it",
+                "[storage] mounts: Holdfast mounts no storage of kind {} on all nodes; remove it",
                 self.kind
             ));
+        }
+        problems.extend(self.volumes.iter().filter_map(VolumeConfig::problem));
+        match (self.kind, self.volumes.is_empty()) {
+            (StorageKind::SharedDisk, true) => problems.push(
+                "[storage] volumes: the kind shared-disk needs one; see docs/operating/shared-disk.md"
+                    .to_owned(),
+            ),
+            (StorageKind::Drbd | StorageKind::SharedDisk, _) | (_, true) => {}
+            (kind, false) => {
+                problems.push(format!("[storage] volumes: storage of kind {kind} does not move"))
+            }
         }
     }
 }
@@ -218,12 +242,15 @@ impl Recognised {
     pub fn unstable_file_ids(&self) -> Option<String> {
         let name = &self.share.name;
         let module = self.kind.file_id_module();
-        (self.mount.is_some() && self.kind.needs_fence() && !self.share.has_module(module)).then(|| {
-            format!(
-                "the file ids of share {name} change with each mount: add {module} to its \"vfs objects\", after the modules of [global], which that line replaces"
-            )
-        })
+        (self.mount.is_some() && self.kind.needs_fence() && !self.share.has_module(module))
+            .then(|| lacks_module(name, module))
     }
+}
+
+pub(crate) fn lacks_module(share: &ShareName, module: &str) -> String {
+    format!(
+        "the file ids of share {share} change with each mount: add {module} to its \"vfs objects\", after the modules of [global], which that line replaces"
+    )
 }
 
 /// For each section of `smb.conf` whose path differs between clients, the expanded paths ("roots") in which
@@ -385,6 +412,15 @@ pub fn section(kind: StorageKind, shares: &[Recognised]) -> Vec<String> {
     let mounts =
         (!mounts.is_empty()).then(|| format!("mounts = {}", toml::Value::from(Vec::from_iter(mounts))));
     ["[storage]".to_owned(), format!("kind = \"{kind}\"")].into_iter().chain(mounts).collect()
+}
+
+/// Returns the line of a `[storage]` section that lists these volumes.
+///
+/// # Errors
+///
+/// Fails if they cannot be written as TOML.
+pub fn volumes_line(volumes: &[VolumeConfig]) -> anyhow::Result<String> {
+    Ok(format!("volumes = {}", toml::Value::try_from(volumes)?))
 }
 
 #[cfg(test)]

@@ -38,6 +38,8 @@ pub struct Context {
     pub checks: Arc<Checks>,
     /// The storage clusters that `smbd` has reported.
     pub storage_ids: watch::Sender<StorageIds>,
+    /// Receives whether the volumes that Holdfast moves are mounted on this node.
+    pub has_volume: watch::Sender<bool>,
     /// The longest time for which a client is kept waiting during a failover.
     pub client_wait_max: Duration,
     /// The SMB server that uses the storage on this node.

@@ -51,6 +51,11 @@ pub(crate) trait Driver: Debug + Send + Sync {
         false
     }
 
+    /// Whether a fence takes a volume from the node, and harms nothing else.
+    fn moves_volume(&self) -> bool {
+        false
+    }
+
     /// The device of the watchdog with which this machine is to fence itself.
     fn own_watchdog(&self) -> Option<PathBuf> {
         None

@@ -14,8 +14,8 @@
 //! | `checks` | finds unsafe settings before a failure |
 //! | `bystanders` | protects the writes of other programs on the same mount |
 //! | `unfenceable` | finds volumes that no fence covers |
-//! | `driver` | defines the interface that `ceph`, `gluster` and `agent` implement |
-//! | `drbd` | checks the replicas of DRBD, which needs no driver |
+//! | `driver` | defines the interface that `ceph`, `gluster`, `agent` and `volume` implement |
+//! | [`volume`] | moves a volume on DRBD or a shared disk |
 //! | `mounts` | probes, unmounts and mounts |
 //! | `fuse` | finds the processes behind a FUSE mount |
 //! | `in_flight` | waits for the last writes of killed processes |
@@ -34,7 +34,6 @@ mod ceph;
 mod checks;
 pub mod config;
 pub mod context;
-mod drbd;
 mod driver;
 pub mod fencer;
 mod fuse;
@@ -45,6 +44,7 @@ pub mod objections;
 mod own_client;
 mod terms;
 mod unfenceable;
+pub mod volume;
 mod watchdog;
 
 use std::path::{Path, PathBuf};
@@ -65,6 +65,7 @@ use self::fencer::Fencer;
 use self::gluster::Gluster;
 use self::mounts::OwnMounts;
 use self::objections::Objections;
+use self::volume::Volumes;
 use self::watchdog::Watchdog;
 
 /// Checks what this machine needs to be fenced, as far as that is possible before its sidecar runs.
@@ -98,6 +99,7 @@ pub struct Storage {
     config: Option<StorageConfig>,
     fencer: Fencer<AnyDriver>,
     mounts: OwnMounts,
+    volumes: Option<Arc<Volumes>>,
     watchdog: Option<Watchdog>,
     /// The protected shares whose kind of storage has been recognised, as `smbd` sees them. `None` until the
     /// shares have been checked for the first time.
@@ -124,7 +126,13 @@ pub struct Storage {
 impl Storage {
     /// Prepares the storage. Nothing happens until [`Self::run`] is called.
     pub fn new(config: Option<StorageConfig>, data_dir: &Path, memory_dir: &Path, context: Context) -> Self {
-        let driver = config.as_ref().and_then(|config| new_driver(config, data_dir, &context));
+        let volumes = config.as_ref().and_then(|config| {
+            Volumes::new(config, agents(config, data_dir, &context), context.has_volume.clone()).map(Arc::new)
+        });
+        let driver = match &volumes {
+            Some(volumes) => Some(Box::new(Arc::clone(volumes)) as _),
+            None => config.as_ref().and_then(|config| new_driver(config, data_dir, &context)),
+        };
         let points = config.iter().flat_map(|config| &config.mounts);
         let mounts = OwnMounts::new(
             points.map(|point| point.trim_end_matches('/').to_owned()).collect(),
@@ -145,6 +153,7 @@ impl Storage {
             },
             config,
             mounts,
+            volumes,
             shares: Mutex::default(),
             bystanders: Mutex::default(),
             lifted_fence: AtomicU64::default(),
@@ -176,6 +185,7 @@ impl Storage {
             ask_others,
             self.fencer.fence_others(|| self.context.server.is_outdated()),
             self.follow_own_client(),
+            self.move_volumes(),
             self.follow_terms(),
             self.watch_mount_points(),
             self.watch_bystanders(),
@@ -203,13 +213,13 @@ fn new_driver(config: &StorageConfig, data_dir: &Path, context: &Context) -> Opt
     match config.kind {
         StorageKind::Cephfs => Some(Box::new(Ceph::new(context.replica.clone()))),
         StorageKind::Glusterfs => Some(Box::new(Gluster::new(data_dir, context.client_wait_max))),
-        StorageKind::FenceAgent => Some(Box::new(Agents {
-            dir: config.agents_dir.clone(),
-            data_dir: data_dir.to_owned(),
-            replica: context.replica.clone(),
-        })),
-        StorageKind::Drbd | StorageKind::SelfFencing => None,
+        StorageKind::FenceAgent => Some(Box::new(agents(config, data_dir, context))),
+        StorageKind::Drbd | StorageKind::SharedDisk | StorageKind::SelfFencing => None,
     }
+}
+
+fn agents(config: &StorageConfig, data_dir: &Path, context: &Context) -> Agents {
+    Agents { dir: config.agents_dir.clone(), data_dir: data_dir.to_owned(), replica: context.replica.clone() }
 }
 
 fn may_have_clients(state: &State, node: NodeId) -> bool {

@@ -196,6 +196,11 @@ impl Storage {
                 Err(error) => warn!(%error, "cannot release the storage before its fence"),
             }
         }
+        // The other node may be unable to take the volume. No write of the old `smbd` is left here, and if
+        // the volume has moved, the new holder shuts this node out before it mounts.
+        if driver.moves_volume() && self.release_or_agree(driver, own).await.is_ok() {
+            return StorageChange::ConfirmFence { receipt: "".into() };
+        }
         let points = driver.mounts_to_end_during_fence(&self.mounts).await;
         if let Err(error) = self.mounts.end_clients(&points).await {
             warn!(%error, "cannot unmount the storage");

@@ -63,11 +63,11 @@ impl Storage {
         // `is_stopped` tells the other nodes to leave this node's mounts working when they fence this node.
         // Do not set it if a fence hits the whole machine, because such a fence cannot leave any mount
         // working.
-        let is_stopped = self.is_stopped.load(Ordering::Relaxed) && !self.fence_hits_whole_machine();
-        let grace = match self.has_buffers() && !is_stopped {
-            true => self.grace(config, recorded),
-            false => Duration::ZERO,
-        };
+        let is_stopped = self.is_stopped.load(Ordering::Relaxed)
+            && !self.fence_hits_whole_machine()
+            && self.volumes.is_none();
+        let is_delayed = self.has_buffers() || (self.volumes.is_some() && config.fence_after_ms.is_some());
+        let grace = if is_delayed && !is_stopped { self.grace(config, recorded) } else { Duration::ZERO };
         // `is_identified` says whether all storage sessions of `smbd` are known, and is computed from the
         // sessions that `smbd` reports. A restarted sidecar has received no such reports yet, so it keeps the
         // value that the cluster has recorded.
@@ -105,6 +105,9 @@ impl Storage {
     /// Whether this node may have buffered writes that outlive `smbd`, and that a fence would discard. Also
     /// returns true while the answer is not yet known.
     pub(crate) fn has_buffers(&self) -> bool {
+        if let Some(volumes) = &self.volumes {
+            return volumes.has_other_users();
+        }
         self.fence_hits_whole_machine()
             || !self.mounts.points.is_empty()
             || self.shares.lock().as_ref().is_none_or(|shares| {
@@ -140,6 +143,8 @@ impl Storage {
             exit => exit,
         };
         self.is_leaving_for_good.store(exit == Exit::Stop, Ordering::Relaxed);
+        // Without its sidecar, DRBD would freeze when it loses its peer.
+        self.volumes.iter().filter(|_| exit == Exit::Stop).for_each(|volumes| volumes.leave());
         let owner = *lease.owner().borrow();
         if let Some(owner) = owner
             && exit == Exit::Stop
@@ -157,6 +162,7 @@ impl Storage {
             let is_armed = || self.watchdog.as_ref().is_some_and(Watchdog::outlives_sidecar);
             while (replica.has_quorum() && self.fencer.client(replica.id()).is_some_and(is_unsettled))
                 || (exit == Exit::Stop && is_armed())
+                || self.volumes.as_ref().is_some_and(|volumes| volumes.delays_exit())
             {
                 sleep(POLL_INTERVAL).await;
             }

@@ -85,6 +85,7 @@ topics! {
     Domain "domain" Refutes[Admission];
     Mount "mount" Refutes[Storage];
     StorageClient "storage-client" Refutes[Service];
+    Volume "volume" Refutes[Service];
     Share "share" Refutes[Share];
     Waiting "waiting" Refutes[Storage];
     ShareDiffers "share-differs" Refutes[Match];

@@ -267,14 +267,20 @@ fn add_standby(node: &NodeStatus, evidence: &Evidence<'_>, all: &mut Vec<Draft>)
     for draft in all.iter_mut().filter(|draft| is_own(draft, Topic::Monitor)) {
         draft.finding.id = Topic::Untried.id().into();
     }
+    let is_partial = lacks.iter().all(|found| !found.shares.is_empty());
+    let shares = lacks.iter().flat_map(|found| &found.shares).filter(|_| is_partial);
+    let is_proved = |share| node.report.as_ref().is_some_and(|it| it.standby_shares.contains(share));
+    if node.up && is_partial && shares.clone().all(is_proved) {
+        let mut found = Topic::Standby.in_shares(shares, "it is the standby, and can take the volume over");
+        found.set_level(Level::Note);
+        return all.push(Draft::about(node.node_id, found));
+    }
     let took_over_at = node.took_over_unix_ms;
     let date = took_over_at.and_then(|at| chrono::DateTime::from_timestamp_millis(at.cast_signed()));
     let last = date.map_or("is not known to have worked: `holdfast drill` proves it".to_owned(), |time| {
         format!("last worked on {}: repeat `holdfast drill` once a month", time.date_naive())
     });
     let text = format!("{why}, so it counts as a standby, whose takeover {last}");
-    let is_partial = lacks.iter().all(|found| !found.shares.is_empty());
-    let shares = lacks.iter().flat_map(|found| &found.shares).filter(|_| is_partial);
     let mut found = Topic::Standby.in_shares(shares, text);
     if took_over_at.is_some_and(|at| evidence.unix_ms.saturating_sub(at) < DRILL_COUNTS_FOR_MS) {
         found.set_level(Level::Note);

@@ -235,6 +235,15 @@ impl<'a> Column<'a> {
                 cells.worsen(obligation, Standing::Untried);
             }
         }
+        // The node has proved all that can be proved without mounting the volume.
+        if report.standby_shares.iter().any(|it| it == share) {
+            let of_node = self.in_all_shares.0;
+            for (cell, of_node) in cells.0.iter_mut().zip(of_node) {
+                if *cell == Standing::Standby {
+                    *cell = of_node.max(Standing::Proved);
+                }
+            }
+        }
         cells
     }
 }

@@ -3,7 +3,7 @@
 use statedb::{
     AddressList, ChangeSettings, Command, DatabaseChange, DatabaseCluster, DatabaseMember, FileExamined,
     Limits, LogId, Observation, ObservationKind, Origin, Remedy, SealedRow, Settings, SettingsChange,
-    Silence, Staged, StorageChange, Timing, Transaction, Votes,
+    Silence, Staged, StorageChange, Timing, Transaction, VolumeChange, Votes,
 };
 
 use super::field::*;
@@ -40,6 +40,7 @@ oneofs! {
             MoveAddress = pb::MoveAddress { address, from, to }
             FromSmbServer = pb::FromSmbServer { origin, request }
             ChangeStorage = pb::ChangeStorage { after, change; node = node_id }
+            ChangeVolume = pb::ChangeVolume { after, change; node = node_id }
             ClientsWait = pb::ClientsWait { owner, wait }
             FilesExamined = pb::FilesExamined { files; node = node_id }
             MissExaminations = pb::MissExaminations { except; node = node_id }
@@ -48,6 +49,11 @@ oneofs! {
         empty: Release RequestFence AbandonFence Forget;
         one:
             Attach { host } = Attach, BeginFence { by } = BeginFence, ConfirmFence { receipt } = ConfirmFence;
+    }
+    VolumeChange = pb::change_volume::Change {
+        empty: Release Forget;
+        one: Take { has_replica } = Take, Force { has_replica } = Force;
+        message: Replicate = pb::Replicate { here, elsewhere }
     }
     DatabaseChange = pb::database_change::Change {
         one: Initialize { member } = Initialize, Leave { node } = Leave;

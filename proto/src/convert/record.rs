@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use statedb::{
     Creation, DeletePending, DeleteState, FenceTarget, FenceTerms, FencedMachine, InForce, NameHash, Node,
     NodeState, Outcome, Owner, PublicAddress, Record, Remediation, Repeated, StorageClient, StorageSession,
-    StorageState, TargetChange,
+    StorageState, TargetChange, VolumeRole,
 };
 
 use super::field::*;
@@ -123,7 +123,8 @@ oneof_messages! { Record = pb::Record { record } }
 messages! {
     Node = pb::NodeRecord {
         incarnation, instance, state, first_outstanding, superseded, responses, arbiter, registered_at,
-        dead_incarnations, drained_at, drain_cause, storage, clients_wait, remediation, fence_target
+        dead_incarnations, drained_at, drain_cause, storage, clients_wait, remediation, fence_target,
+        volume
     } + { encode(_) { node_id: 0 } }
     Remediation = pb::Remediation { changed_at, in_force, held_back, last_step, last_move, moved_for }
     FenceTarget = pb::FenceTarget { terms, sessions, machine }
@@ -144,6 +145,19 @@ oneofs! {
     NodeState = PbNodeState { empty: Up; message: Down = pb::Down { ; since = since_ms } }
     StorageState = pb::storage_client::State { empty: Released Attached Due Fencing Fenced Unfenced; }
     DeleteState = PbDeleteState { empty: Pending; value: Due; }
+}
+
+/// The default is left out, so that a node's record has the same digest as on a node of cluster version 6.
+impl Field<Option<pb::VolumeRole>> for VolumeRole {
+    fn encode(&self) -> Option<pb::VolumeRole> {
+        let Self { held_since, is_current, changed_at } = *self;
+        (*self != Self::default()).then_some(pb::VolumeRole { held_since, is_current, changed_at })
+    }
+
+    fn decode(role: Option<pb::VolumeRole>, _: At) -> Result<Self, WireError> {
+        let pb::VolumeRole { held_since, is_current, changed_at } = role.unwrap_or_default();
+        Ok(Self { held_since, is_current, changed_at })
+    }
 }
 
 impl Field<pb::DeleteDue> for Option<Owner> {

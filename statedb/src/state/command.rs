@@ -123,6 +123,15 @@ pub enum Command {
         /// The step.
         change: StorageChange,
     },
+    /// Moves the volume, or records which of its replicas are current. Needs cluster version 7.
+    ChangeVolume {
+        /// The node that acts.
+        node: NodeId,
+        /// For compare-and-swap: the expected [`changed_at`](super::VolumeRole::changed_at) of that node.
+        after: u64,
+        /// What it does.
+        change: super::VolumeChange,
+    },
     /// Records the information that other nodes need in order to fence the proposing node.
     ChangeFenceTarget(TargetChange),
     /// Orders a corrective step for a faulty node.
@@ -446,6 +455,7 @@ impl fmt::Display for Command {
             Self::ComputeDigest => f.write_str("compute-digest"),
             Self::ChangeDatabases(change) => write!(f, "{change}"),
             Self::ChangePlacement(change) => change.fmt(f),
+            Self::ChangeVolume { node, after, change } => write!(f, "volume {node} {change} after={after}"),
             Self::ChangeStorage { node, after, change } => write!(f, "storage {node} {change} after={after}"),
             Self::ChangeFenceTarget(change) => write!(f, "fence-target {change}"),
             Self::ClientsWait { owner, wait } => write!(f, "clients-wait {owner} wait={wait}"),

@@ -7,7 +7,7 @@ use derive_more::Display;
 
 use crate::state::{
     Arbiter, DrainCause, DurableFileId, EventKind, FenceTarget, Incarnation, Instance, NodeId, Origin,
-    Outcome, Owner, Rejection, Remediation, State, StorageClient, StorageState, Timestamp,
+    Outcome, Owner, Rejection, Remediation, State, StorageClient, StorageState, Timestamp, VolumeRole,
 };
 
 /// How many nodes may ever register. A cluster has at most eight, but the ids of removed machines stay known.
@@ -70,6 +70,8 @@ pub struct Node {
     /// The machine and the storage sessions that would be cut off from the storage if this node were fenced.
     /// `None` until the node has recorded them.
     pub fence_target: Option<Box<FenceTarget>>,
+    /// Its relation to the volume that Holdfast moves, if there is one.
+    pub volume: VolumeRole,
     /// Whether clients of this node's SMB service are currently waiting for the sidecar, for CTDB or for the
     /// storage.
     pub clients_wait: bool,
@@ -99,6 +101,7 @@ impl Node {
             drain_cause: DrainCause::default(),
             storage: None,
             fence_target: None,
+            volume: VolumeRole::default(),
             clients_wait: false,
             remediation: None,
         }
@@ -121,6 +124,7 @@ impl Node {
             drain_cause: self.drain_cause,
             storage: self.storage.clone(),
             fence_target: self.fence_target.clone(),
+            volume: self.volume,
             remediation: self.remediation.clone(),
             ..Self::first(instance, arbiter, registered_at)
         }

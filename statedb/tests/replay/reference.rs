@@ -79,6 +79,7 @@ impl Reference {
             | Command::UndrainNode { .. }
             | Command::StartNode { .. }
             | Command::ChangeStorage { .. }
+            | Command::ChangeVolume { .. }
             | Command::ChangeFenceTarget(_)
             | Command::ClientsWait { .. }
             | Command::FilesExamined { .. }

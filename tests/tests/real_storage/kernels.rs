@@ -17,16 +17,28 @@ use harness::{
 use super::*;
 use crate::booted::{SHARE, connect};
 
-const PACKAGES: &[&str] = &["qemu-system-x86", "busybox-static", "udev", "drbd-utils", "ocfs2-tools"];
-const ADDRESSES: [&str; 2] = ["192.0.2.11", "192.0.2.12"];
+pub(super) const PACKAGES: &[&str] = &[
+    "qemu-system-x86",
+    "busybox-static",
+    "udev",
+    "drbd-utils",
+    "ocfs2-tools",
+    "tgt",
+    "open-iscsi",
+    "sg3-utils",
+    "lvm2",
+];
+pub(super) const ADDRESSES: [&str; 2] = ["192.0.2.11", "192.0.2.12"];
 
 /// The cluster's `node_down_after_ms`. It is long because the guests' emulated processors are slow.
 const TIMEOUT_MS: u64 = 10_000;
 
-struct Guests<'a> {
+pub(super) struct Guests<'a> {
     site: &'a SambaSite,
+    /// The public address, if the cluster has one.
+    pub(super) public: Option<&'static str>,
     /// The two guests, and then the voter.
-    processes: Vec<ProcessGroup>,
+    pub(super) processes: Vec<ProcessGroup>,
 }
 
 /// The status summary that the tests expect. No better status is possible, because the standby has no access
@@ -34,8 +46,9 @@ struct Guests<'a> {
 const ONLY_A_DRILL_IS_MISSING: &str = "Serving, but a failover is unverified.";
 
 /// Runs a script in a guest. If the script fails, the error contains its output.
-fn try_on(guest: usize, script: &str) -> io::Result<String> {
-    let mut shell = TcpStream::connect((ADDRESSES[guest], 23))?;
+pub(super) fn try_on(guest: usize, script: &str) -> io::Result<String> {
+    let mut shell =
+        TcpStream::connect_timeout(&format!("{}:23", ADDRESSES[guest]).parse().unwrap(), wait::LIMIT)?;
     let mut output = String::new();
     shell.set_read_timeout(Some(wait::LIMIT))?;
     shell.write_all(format!("(set -e\n{script}\n) </dev/null 2>&1; echo \" $?\"; exit\n").as_bytes())?;
@@ -44,11 +57,11 @@ fn try_on(guest: usize, script: &str) -> io::Result<String> {
 }
 
 #[track_caller]
-fn run(guest: usize, script: &str) -> String {
+pub(super) fn run(guest: usize, script: &str) -> String {
     try_on(guest, script).unwrap_or_else(|error| panic!("{script}\n{error}"))
 }
 
-fn on_both(script: &str) {
+pub(super) fn on_both(script: &str) {
     thread::scope(|scope| [0, 1].into_iter().for_each(|guest| drop(scope.spawn(move || run(guest, script)))));
 }
 
@@ -62,8 +75,8 @@ impl Drop for Guests<'_> {
 
 impl<'a> Guests<'a> {
     /// Boots the guests with these disks, and installs Holdfast. `entry` is the line for `/etc/fstab`.
-    fn boot(site: &'a SambaSite, disks: [&str; 2], entry: &str) -> Self {
-        let mut this = Self { site, processes: Vec::new() };
+    pub(super) fn boot(site: &'a SambaSite, disks: [&str; 2], entry: &str) -> Self {
+        let mut this = Self { site, public: None, processes: Vec::new() };
         let dir = site.dir().display();
         this.sh("tests/machine/make-kernel");
         for (number, disk) in (1..).zip(disks) {
@@ -96,26 +109,27 @@ impl<'a> Guests<'a> {
         command
     }
 
-    fn sh(&self, script: &str) -> String {
+    pub(super) fn sh(&self, script: &str) -> String {
         let output = Self::command(script).output().unwrap();
         assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    fn spawn(&mut self, command: &str) {
+    pub(super) fn spawn(&mut self, command: &str) {
         self.processes.push(ProcessGroup::spawn(Self::command(&format!("exec {command}"))).unwrap());
     }
 
     /// Forms the cluster. The storage must be available on the first guest, because `holdfast init` runs
     /// there and has to recognise the kind of storage.
-    fn start(&mut self, kind: &str) {
+    pub(super) fn start(&mut self, kind: &str) {
         let dir = self.site.dir().display();
         let [one, two] = ADDRESSES;
+        let public = self.public.map(|address| format!("--public-address {address}")).unwrap_or_default();
         run(
             0,
             &format!(
                 "mkdir -pm 777 /srv/data/share; sync; cd /etc/holdfast
-             holdfast init --topology separate --name files1 --address {one} --profile vm --no-start >{dir}/tokens
+             holdfast init --topology separate --name files1 --address {one} --profile vm --no-start {public} >{dir}/tokens
              grep '^kind = .{kind}.' holdfast.toml
              sed -i 's/^node_down_after_ms.*/node_down_after_ms = {TIMEOUT_MS}/' node.toml
              sed -i 's/^# fence_timeout_ms.*/fence_timeout_ms = 120000/' holdfast.toml
@@ -126,6 +140,9 @@ impl<'a> Guests<'a> {
             ),
         );
         let token = |role: &str| format!("$(grep -o '{role}[.].*@.*' {dir}/tokens)");
+        if self.public.is_some() {
+            run(0, "systemctl start smbd; until holdfast addresses list | grep files1; do sleep 3; done");
+        }
         run(1, &format!("holdfast join {} --name files2 --address {two} --no-start", token("file-server")));
         self.sh(&format!(
             "cd {dir}/vote
@@ -137,25 +154,29 @@ impl<'a> Guests<'a> {
         on_both(
             "systemctl enable --now holdfast; until holdfast ready; do sleep 3; done; systemctl start smbd",
         );
-        self.until_status(if kind == "drbd" { ONLY_A_DRILL_IS_MISSING } else { "Protected: " });
+        self.until_status(if kind == "drbd" && self.public.is_none() {
+            ONLY_A_DRILL_IS_MISSING
+        } else {
+            "Protected: "
+        });
     }
 
     /// Runs a command on the voter, and returns its output. It also pauses, so that polling leaves processor
     /// time for the guests.
-    fn holdfast(&self, verb: &str) -> String {
+    pub(super) fn holdfast(&self, verb: &str) -> String {
         let dir = self.site.dir().display();
         self.sh(&format!("! {dir}/holdfast {verb} --config {dir}/vote/holdfast.toml 2>&1; sleep 1"))
     }
 
-    fn until_status(&self, text: &str) {
+    pub(super) fn until_status(&self, text: &str) {
         wait::blocking_until!(wait::is(self.holdfast("status"), |status| status.contains(text)), "{text}");
     }
 
     /// Opens ten handles with data and locks on the guest `from`, injects `fault`, and checks that they can
     /// be reclaimed on the other guest.
-    async fn fail_over(&mut self, from: usize, fault: impl FnOnce(&mut Self)) {
+    pub(super) async fn fail_over(&mut self, from: usize, fault: impl FnOnce(&mut Self)) {
         let client = Client { request_timeout: wait::LIMIT, ..Client::new(self.site.credentials()) };
-        let (_session, share) = connect(&client, ADDRESSES[from]).await;
+        let (_session, share) = connect(&client, self.public.unwrap_or(ADDRESSES[from])).await;
         let mut opens = Vec::<GrantedOpen>::new();
         for name in (0..10).map(|number| format!("{from}-{number}")) {
             let request = CreateRequest::durable_v2_with_lease(&name).durable_v2_for(Duration::from_secs(45));
@@ -165,7 +186,11 @@ impl<'a> Guests<'a> {
             opens.push(open);
         }
         fault(self);
-        let (session, share) = connect(&client, ADDRESSES[1 - from]).await;
+        if let Some(public) = self.public {
+            let has_address = format!("ip address | grep {public}/");
+            wait::blocking_until!(try_on(1 - from, &has_address), "the move of the address");
+        }
+        let (session, share) = connect(&client, self.public.unwrap_or(ADDRESSES[1 - from])).await;
         for open in opens {
             let open = open.reclaim(&share).await;
             open.unwrap_or_else(|error| panic!("{error:?}\n{}", self.holdfast("failovers show")))

@@ -8,6 +8,7 @@ mod fence_agents;
 mod glusterfs;
 mod kernels;
 mod target;
+mod volumes;
 mod waiting;
 
 use std::{convert::identity, sync::Arc};

@@ -41,7 +41,7 @@ impl Role {
 }
 
 /// The roles that may call each method. A method without an entry is refused for every role.
-pub const METHODS: [(&str, &[Role]); 45] = {
+pub const METHODS: [(&str, &[Role]); 47] = {
     use Role::{Node, Operator, SmbServer, Viewer};
     [
         // Nodes may call `Status` too, because a starting node calls it on its own address.
@@ -67,6 +67,8 @@ pub const METHODS: [(&str, &[Role]); 45] = {
         ("/holdfast.ops.v1.Ops/ConfirmFence", &[Operator]),
         ("/holdfast.ops.v1.Ops/ChangeNodes", &[Operator]),
         ("/holdfast.ops.v1.Ops/CheckQuorum", &[Operator]),
+        ("/holdfast.ops.v1.Ops/OutdateReplica", &[Operator]),
+        ("/holdfast.ops.v1.Ops/ForceVolume", &[Operator]),
         ("/holdfast.ops.v1.Ops/ForceQuorum", &[Operator]),
         ("/holdfast.ops.v1.Ops/RestoreQuorum", &[Operator]),
         ("/holdfast.events.v1.EventService/Watch", &[SmbServer, Operator, Viewer]),

@@ -107,7 +107,9 @@ impl Site {
     fn storage_moves(&self, context: &Context, shares_opens: bool) -> bool {
         !self.shares_storage
             && !shares_opens
-            && (self.public_addresses.at_this_site().is_empty() || context.hooks.exist())
+            && (self.public_addresses.at_this_site().is_empty()
+                || context.hooks.exist()
+                || context.has_volume.is_some())
     }
 }
 

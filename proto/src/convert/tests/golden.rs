@@ -329,6 +329,11 @@ pub(super) fn commands() -> Named<Command> {
         ),
         ("doubt-open", Command::DoubtOpen { open: OPEN }),
         ("storage-attach", change_storage(StorageChange::Attach { host: "files2".into() })),
+        ("volume-take", change_volume(statedb::VolumeChange::Take { has_replica: true })),
+        ("volume-force", change_volume(statedb::VolumeChange::Force { has_replica: false })),
+        ("volume-release", change_volume(statedb::VolumeChange::Release)),
+        ("volume-replicate", change_volume(statedb::VolumeChange::Replicate { here: true, elsewhere: true })),
+        ("volume-forget", change_volume(statedb::VolumeChange::Forget)),
         ("storage-release", change_storage(StorageChange::Release)),
         ("storage-request-fence", change_storage(StorageChange::RequestFence)),
         ("storage-begin-fence", change_storage(StorageChange::BeginFence { by: NodeId(3) })),
@@ -433,6 +438,7 @@ pub(super) fn records() -> Named<Record> {
         drain_cause: statedb::DrainCause::Operator,
         remediation: None,
         fence_target: None,
+        volume: statedb::VolumeRole::default(),
         storage: None,
         clients_wait: false,
     };
@@ -838,4 +844,8 @@ fn pending() -> DeletePending {
 
 fn change_storage(change: StorageChange) -> Command {
     Command::ChangeStorage { node: NodeId(2), after: 140, change }
+}
+
+fn change_volume(change: statedb::VolumeChange) -> Command {
+    Command::ChangeVolume { node: NodeId(2), after: 140, change }
 }

@@ -494,6 +494,19 @@ impl Ops for OpsService {
         Ok(audited(pb::ConfirmFenceResponse {}, format!("node_id={node} fenced=true")))
     }
 
+    async fn outdate_replica(
+        &self,
+        _: Request<pb::OutdateReplicaRequest>,
+    ) -> RpcResult<pb::OutdateReplicaResponse> {
+        self.parts.storage.outdate_other_replica().await.map_err(volume_status)?;
+        Ok(audited(pb::OutdateReplicaResponse {}, "outdated=true".to_owned()))
+    }
+
+    async fn force_volume(&self, _: Request<pb::ForceVolumeRequest>) -> RpcResult<pb::ForceVolumeResponse> {
+        self.parts.storage.force_volume().await.map_err(volume_status)?;
+        Ok(audited(pb::ForceVolumeResponse {}, "forced=true".to_owned()))
+    }
+
     async fn addresses(&self, _: Request<pb::AddressesRequest>) -> RpcResult<pb::AddressesResponse> {
         Ok(Response::new(self.listed_addresses()))
     }
@@ -644,4 +657,11 @@ fn check_all_active(state: &statedb::State) -> Result<(), Status> {
     const WHY: &str =
         "the nodes are not all active, so an address moves only with its shares: drain its node";
     public_addresses::are_all_active(state).then_some(()).ok_or_else(|| Status::failed_precondition(WHY))
+}
+
+fn volume_status(refusal: storage::volume::Refusal) -> Status {
+    match refusal {
+        storage::volume::Refusal::NoQuorum => Status::unavailable(refusal.to_string()),
+        storage::volume::Refusal::Denied(why) => Status::failed_precondition(why),
+    }
 }

@@ -259,6 +259,9 @@ impl Gate {
             is_attached && !self.policy.waits_for_fence(state, self.replica.id(), client)
         };
         self.replica.until(is_ready).await;
+        if let Some(has_volume) = &self.context.has_volume {
+            _ = has_volume.subscribe().wait_for(|is_mounted| *is_mounted).await;
+        }
     }
 
     /// Makes the storage of a share available on this node, before `smbd` looks for the share's directory.

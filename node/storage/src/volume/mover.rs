@@ -1,0 +1,368 @@
+//! Makes this machine follow the volume's replicated state. Only this task mounts and unmounts, one step at a
+//! time, and no step is cancelled.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, ensure};
+use statedb::{
+    ClusterVersion, Command, DrainCause, HookReport, NodeId, State, StorageState, VolumeChange, VolumeRole,
+};
+use support::health_warning::Topic;
+use support::survey::Found;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, info, warn};
+
+use super::Volumes;
+use super::device::Tenure;
+use crate::mounts::seal;
+use crate::{POLL_INTERVAL, Storage};
+
+/// The pause between two checks of the devices.
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The pause before a failed step is retried. Clients may be waiting.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long programs may keep a volume busy that has to move. It is below the time for a release, after which
+/// the node would be fenced.
+const BUSY_MAX: Duration = Duration::from_secs(5);
+
+/// What this node has to do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Task {
+    /// It holds the volume, and needs it.
+    Serve,
+    /// It holds the volume, and has no SMB service. No other node could use it either.
+    Keep,
+    /// It holds the volume, and another node should.
+    GiveUp,
+    /// It takes the volume, from this node if that has not given it up.
+    Take(Option<NodeId>),
+    /// Another node holds the volume, or may take it.
+    StandBy(Option<NodeId>),
+}
+
+/// What the mover remembers between steps.
+#[derive(Default)]
+struct Progress {
+    /// The tenure for which the volumes are mounted.
+    mounted_for: Option<u64>,
+    busy_since: Option<Instant>,
+    is_sealed: bool,
+}
+
+impl Storage {
+    /// Moves the volumes, and publishes their findings. Returns only if there are none.
+    pub(crate) async fn move_volumes(&self) {
+        let replica = &self.context.replica;
+        let Some(volumes) = &self.volumes else {
+            let (node, after) = (replica.id(), replica.read(|it| it.volume_role(replica.id()).changed_at));
+            if after != 0 {
+                let change = VolumeChange::Forget;
+                replica.propose_until_answered(Command::ChangeVolume { node, after, change }).await;
+            }
+            return;
+        };
+        // A node of an earlier release could not decode the commands.
+        while replica.timeouts().version() < ClusterVersion::V7 {
+            sleep(POLL_INTERVAL).await;
+        }
+        tokio::join!(self.follow_tasks(volumes), self.check_volumes_repeatedly(volumes));
+    }
+
+    async fn follow_tasks(&self, volumes: &Volumes) {
+        let mut progress = Progress::default();
+        loop {
+            let (task, role) = (self.task(volumes), volumes.role());
+            let result = volumes.step(task, role, &mut progress).await;
+            let failure = result.err().map(|error| format!("{error:#}"));
+            let finding = failure
+                .as_ref()
+                .map(|why| Topic::Volume.finding(format!("it cannot move the volume: {why}")));
+            self.context.survey.set(Topic::Volume, finding.into());
+            let pause = if failure.is_some() { RETRY_INTERVAL } else { CHECK_INTERVAL };
+            *volumes.failure.lock() = failure;
+            let tenure =
+                |state: &State| (state.volume_holder(), state.storage(volumes.replica.id()).cloned());
+            let changed = async {
+                while self.task(volumes) == task && volumes.role().held_since == role.held_since {
+                    let known = volumes.replica.read(|state| (tenure(state), fences(state)));
+                    let changed = volumes.replica.changed(&known, |state| (tenure(state), fences(state)));
+                    _ = timeout(POLL_INTERVAL / 2, changed).await;
+                }
+            };
+            _ = timeout(pause, changed).await;
+        }
+    }
+
+    fn task(&self, volumes: &Volumes) -> Task {
+        let replica = &volumes.replica;
+        let here = replica.id();
+        let is_leaving = volumes.is_leaving.load(Ordering::Relaxed);
+        let (holder, drained_at) =
+            replica.read(|state| (state.volume_holder(), state.node(here).and_then(|node| node.drained_at)));
+        let is_empty = drained_at.is_some_and(|drain| self.context.server.has_completed_drain(drain));
+        let is_silent = |node| !replica.peers().has_heard(node, replica.timeouts().now().node_down_after());
+        let is_holder_silent = holder.is_some_and(|holder| holder != here && is_silent(holder));
+        replica.read(|state| {
+            let can_take = |node| {
+                state.node(node).is_some_and(|it| it.can_serve() && it.storage.is_some())
+                    && !state.is_drained(node)
+                    && !state.is_remote(node)
+            };
+            let is_successor = |node| node != here && can_take(node) && !state.has_outdated_replica(node);
+            match holder {
+                Some(holder) if holder == here => match state.is_service_up(here) {
+                    _ if is_empty => Task::GiveUp,
+                    true => Task::Serve,
+                    false if is_leaving || state.nodes().any(|(node, _)| is_successor(node)) => Task::GiveUp,
+                    false => Task::Keep,
+                },
+                _ if is_leaving || !can_take(here) => Task::StandBy(holder),
+                None => Task::Take(None),
+                // A node that answers gives the volume up by itself, unless its fence has begun.
+                Some(holder) => match state.storage(holder).map(|client| client.state) {
+                    Some(StorageState::Fencing) if state.may_lose_volume(holder) => Task::Take(Some(holder)),
+                    _ if is_holder_silent && state.may_lose_volume(holder) => Task::Take(Some(holder)),
+                    _ => Task::StandBy(Some(holder)),
+                },
+            }
+        })
+    }
+
+    /// Checks whether a failover would work. This is apart from the mover, so that it never delays one.
+    async fn check_volumes_repeatedly(&self, volumes: &Volumes) {
+        loop {
+            let began = Instant::now();
+            let mut findings = self.about_file_ids();
+            match volumes.check().await {
+                Ok(warnings) => findings.extend(warnings.into_iter().map(|it| Topic::WeakFence.finding(it))),
+                Err(error) => findings.push(Topic::Fence.finding(format!("{error:#}"))),
+            }
+            let has_failed = findings.iter().any(|found| Topic::Fence.is_of(found));
+            *volumes.proved_at.lock() = (!has_failed).then_some(began);
+            self.context.survey.set(Topic::WeakFence, Found { findings, ..Found::default() });
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+}
+
+/// The nodes whose fence has begun.
+fn fences(state: &State) -> Vec<NodeId> {
+    state.nodes().map(|(node, _)| node).filter(|node| state.is_being_fenced(*node)).collect()
+}
+
+impl Volumes {
+    fn tenure_of(&self, node: NodeId) -> Tenure {
+        let since = self.replica.read(|state| state.volume_role(node).held_since);
+        Tenure { cluster: self.replica.members().cluster_id, since }
+    }
+
+    async fn commit(&self, role: VolumeRole, change: VolumeChange) -> Result<()> {
+        self.change(role.changed_at, change).await.map_err(|refusal| anyhow!("{refusal}"))
+    }
+
+    /// `role` must be read before this call, so that no observation is older than it.
+    async fn step(&self, task: Task, role: VolumeRole, progress: &mut Progress) -> Result<()> {
+        if task != Task::Serve || progress.mounted_for != Some(role.held_since) {
+            self.is_mounted.send_replace(false);
+        }
+        if task != Task::GiveUp {
+            progress.busy_since = None;
+        }
+        match task {
+            Task::Serve => {
+                self.serve(role, progress).await?;
+                self.record_replication(role).await
+            }
+            Task::Keep => self.bring_up().await,
+            Task::GiveUp => self.give_up(role, progress).await,
+            Task::Take(from) => self.take(from, role).await,
+            Task::StandBy(holder) => {
+                if holder.is_some() {
+                    self.end_old_mounts().await?;
+                }
+                if !std::mem::replace(&mut progress.is_sealed, true) {
+                    self.seal().await;
+                }
+                // An administrator may work on the devices of a drained node.
+                let is_drained = self.replica.read(|state| state.is_drained(self.replica.id()));
+                if is_drained { Ok(()) } else { self.bring_up().await }
+            }
+        }
+    }
+
+    async fn bring_up(&self) -> Result<()> {
+        for (_, device) in &self.all {
+            device.bring_up().await?;
+        }
+        Ok(())
+    }
+
+    /// Makes the directories below the mounts refuse all writes.
+    async fn seal(&self) {
+        for (volume, _) in &self.all {
+            let sealed = async {
+                super::device::run(&["mkdir", "--parents", &volume.mount]).await?;
+                seal(&volume.mount).await
+            };
+            if let Err(error) = sealed.await {
+                warn!(mount = volume.mount, %error, "programs can write there while the volume is not mounted");
+            }
+        }
+    }
+
+    async fn take(&self, from: Option<NodeId>, role: VolumeRole) -> Result<()> {
+        let is_new = !self.replica.read(State::moves_volume);
+        if !is_new {
+            self.end_old_mounts().await?;
+        }
+        let is_outdated = self.replica.read(|state| state.has_outdated_replica(self.replica.id()));
+        let prepared = async {
+            ensure!(
+                !is_outdated,
+                "its replica is outdated: start the other server, or see docs/operating/drbd.md"
+            );
+            for (_, device) in &self.all {
+                device.prepare(from.is_some(), role.is_current).await?;
+            }
+            Ok(())
+        };
+        if let Err(error) = prepared.await {
+            // The other server may be waiting for this one to connect.
+            self.bring_up().await?;
+            return Err(error);
+        }
+        info!(?from, "taking the volume");
+        self.commit(role, VolumeChange::Take { has_replica: self.has_replica }).await
+    }
+
+    async fn serve(&self, role: VolumeRole, progress: &mut Progress) -> Result<()> {
+        let tenure = Tenure { since: role.held_since, ..self.tenure_of(self.replica.id()) };
+        let is_known = progress.mounted_for == Some(tenure.since);
+        for (volume, device) in &self.all {
+            let mut mounted = volume.mounted().await?;
+            if is_known && mounted.is_some() {
+                continue;
+            }
+            self.is_mounted.send_replace(false);
+            // It was mounted by hand, under a name that the other server may not have.
+            if mounted.take_if(|mount| mount.source != volume.device).is_some() {
+                self.unmount(volume).await?;
+            }
+            if let Err(error) = device.acquire(tenure, mounted.is_some()).await {
+                device.bring_up().await?;
+                return Err(error);
+            }
+            if mounted.is_none() {
+                volume.mount().await?;
+                info!(mount = volume.mount, "mounted the volume");
+            }
+        }
+        progress.mounted_for = Some(tenure.since);
+        self.is_mounted.send_replace(self.role().held_since == tenure.since);
+        if !std::mem::replace(&mut progress.is_sealed, true) {
+            self.seal().await;
+        }
+        self.bring_up().await
+    }
+
+    async fn record_replication(&self, role: VolumeRole) -> Result<()> {
+        let found = self.replication().await?;
+        let is_recorded = self.replica.read(|state| {
+            let mut others = state.nodes().filter(|(id, _)| *id != self.replica.id());
+            others.all(|(_, node)| node.volume.is_current == found.elsewhere)
+        });
+        if self.has_replica
+            && (found.here || found.elsewhere)
+            && (!is_recorded || found.here != role.is_current)
+        {
+            info!(found.here, found.elsewhere, "recording which replicas are current");
+            self.commit(role, VolumeChange::Replicate { here: found.here, elsewhere: found.elsewhere })
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Unmounts a volume. An error names the programs that use it.
+    async fn unmount(&self, volume: &super::VolumeConfig) -> Result<()> {
+        let Err(error) = volume.unmount().await else { return Ok(()) };
+        let users = Vec::from_iter(volume.users().await?.into_iter().take(5).map(|user| user.name));
+        Err(if users.is_empty() {
+            error
+        } else {
+            anyhow!("{} is in use by {}", volume.mount, users.join(", "))
+        })
+    }
+
+    async fn give_up(&self, role: VolumeRole, progress: &mut Progress) -> Result<()> {
+        progress.mounted_for = None;
+        let here = self.replica.id();
+        for (volume, device) in self.all.iter().rev() {
+            if let Err(error) = self.unmount(volume).await {
+                let is_overdue = progress.busy_since.get_or_insert_with(Instant::now).elapsed() >= BUSY_MAX;
+                let is_planned = self.replica.read(|state| {
+                    state.is_service_up(here)
+                        && state.node(here).is_some_and(|it| it.is_drained_for(DrainCause::Operator))
+                });
+                match (is_overdue, is_planned) {
+                    (true, true) => self.abort_drain(&error).await,
+                    (true, false) => volume.kill_users().await?,
+                    (false, _) => debug!(%error, "cannot unmount the volume yet"),
+                }
+                return Err(error);
+            }
+            device.release().await?;
+        }
+        info!("unmounted the volume");
+        self.commit(role, VolumeChange::Release).await
+    }
+
+    /// Maintenance can wait for a program, such as a backup, that a failover would have to kill.
+    async fn abort_drain(&self, error: &anyhow::Error) {
+        let node = self.replica.id();
+        let report = HookReport {
+            node,
+            program: "storage".into(),
+            event: "released".into(),
+            failure: Some(format!("{error:#}").into()),
+            output: "".into(),
+        };
+        warn!(%error, "drain aborted; this node accepts clients again");
+        self.replica.propose_until_answered(Command::ReportHook(report)).await;
+        self.replica.propose_until_answered(Command::UndrainNode { node }).await;
+    }
+
+    /// Removes what is left on this machine after another node has taken the volumes.
+    async fn end_old_mounts(&self) -> Result<()> {
+        for (volume, device) in self.all.iter().rev() {
+            // A device that is down, or missing, has nothing to end.
+            if volume.mounted().await?.is_some() || device.is_acquired().await.unwrap_or_default() {
+                warn!(mount = volume.mount, "another node has taken the volume; ending its use here");
+                volume.kill_users().await?;
+                device.fail_io().await?;
+                self.unmount(volume).await?;
+                device.release().await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if this node could not take the volumes over, or hand them over. Returns warnings.
+    async fn check(&self) -> Result<Vec<String>> {
+        let here = self.replica.id();
+        let holder = self.holder().filter(|holder| *holder != here && self.replica.runs_service(*holder));
+        let (mut warnings, mut has_other_users) = (Vec::new(), false);
+        for (volume, device) in &self.all {
+            if *self.is_mounted.borrow() {
+                has_other_users |= volume.users().await?.iter().any(|user| !user.is_own());
+            }
+            warnings.extend(device.check(holder.map(|holder| self.tenure_of(holder))).await?);
+        }
+        self.has_other_users.store(has_other_users, Ordering::Relaxed);
+        let is_outdated = self.replica.read(|state| state.has_outdated_replica(here));
+        ensure!(!is_outdated, "the cluster has not recorded yet that its replica is current");
+        Ok(warnings)
+    }
+}
