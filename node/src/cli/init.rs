@@ -219,11 +219,13 @@ impl Init {
             .context("cannot read smb.conf; run this command on a file server whose Samba works")?;
         let mounts = Mounts::read().context("cannot read the mounts")?;
         let shares = recognise(&conf.shares, &Default::default(), &mounts);
-        let volumes =
-            ask(volumes_under(&conf.shares, &mounts, self.storage)).context("nothing was written")?;
+        let local = LocalShares::find(&conf, mounts.clone());
+        let mut protected = conf.shares.clone();
+        protected.retain(|share| !local.certain.iter().any(|name| name == share.name.as_str()));
+        let volumes = ask(volumes_under(&protected, &mounts, self.storage)).context("nothing was written")?;
         self.storage = self.storage.or(volumes.as_ref().map(|(kind, _)| *kind));
         let volumes = volumes.map(|(_, volumes)| volumes).unwrap_or_default();
-        let local = LocalShares::find(&conf, mounts).without(&conf, &volumes);
+        let local = local.without(&conf, &volumes);
         if let Some(point) = local.unmounted.as_ref().filter(|_| !self.preflight.ignore_problems) {
             bail!(
                 "{} is in /etc/fstab and has a share, but is not mounted, so nothing was written. Mount it, or give --ignore-problems",
@@ -249,7 +251,7 @@ impl Init {
             Some(kind) => format!("The storage is {kind}, which fences by itself"),
             None if self.preflight.ignore_problems => "The storage is NOT FENCED".to_owned(),
             None => bail!(
-                "the storage is not recognised, so nothing was written. Give --storage fence-agent, or --storage self-fencing if the storage or a cluster manager fences a dead node"
+                "the storage is not recognised, so nothing was written. Give --storage shared-disk, --storage fence-agent, or --storage self-fencing if the storage or a cluster manager fences a dead node"
             ),
         };
         let fitting = match self.storage {

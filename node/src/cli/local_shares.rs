@@ -70,7 +70,6 @@ impl LocalShares {
     /// Leaves out the shares on `volumes`, which look local but move.
     pub(super) fn without(mut self, conf: &SambaConfig, volumes: &[VolumeConfig]) -> Self {
         for share in conf.shares.iter().filter(|share| volumes.iter().any(|volume| volume.has(share))) {
-            self.certain.retain(|name| name != share.name.as_str());
             self.possible.retain(|name| name != share.name.as_str());
         }
         self

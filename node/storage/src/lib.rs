@@ -203,6 +203,11 @@ impl Storage {
         self.driver().is_some_and(Driver::hits_whole_machine)
     }
 
+    /// Whether this node has to be fenced if it runs but does not release the storage.
+    pub fn may_need_fence_while_running(&self) -> bool {
+        self.fence_hits_whole_machine() || self.volumes.is_some()
+    }
+
     fn driver(&self) -> Option<&dyn Driver> {
         Some(self.fencer.driver.as_ref()?.0.as_ref())
     }

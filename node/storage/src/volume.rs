@@ -21,7 +21,7 @@ use cluster::replica::Replica;
 use derive_more::Display;
 use parking_lot::Mutex;
 use proto::pb::ops::v1::Finding;
-use statedb::{Command, NodeId, VolumeChange};
+use statedb::{Command, NodeId, State, VolumeChange};
 use support::health_warning::Topic;
 use support::program::stdout_of;
 use tokio::sync::watch;
@@ -41,7 +41,7 @@ use crate::{PROGRAM_TIMEOUT, Storage};
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How long the standby's proof counts. It is renewed much more often.
-const PROVED_FOR: Duration = Duration::from_secs(20);
+const PROVED_FOR: Duration = Duration::from_secs(30);
 
 /// How often a fence looks at the mover's progress. Clients are waiting.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(10);
@@ -67,6 +67,10 @@ pub(crate) struct Volumes {
     agents: Agents,
     /// Whether this node holds the volumes, and has mounted all of them.
     is_mounted: watch::Sender<bool>,
+    /// Held during each step of the mover, and while an operator forces the volumes here.
+    step: tokio::sync::Mutex<()>,
+    /// Since when this node has failed to mount the volumes that it holds.
+    unmountable_since: Mutex<Option<Instant>>,
     /// Why the mover's last step has failed.
     failure: Mutex<Option<String>>,
     /// When this node last showed, as the standby, that it could take the volumes.
@@ -91,6 +95,8 @@ impl Volumes {
             replica: agents.replica.clone(),
             agents,
             is_mounted,
+            step: <_>::default(),
+            unmountable_since: Mutex::default(),
             failure: Mutex::default(),
             proved_at: Mutex::default(),
             has_other_users: AtomicBool::default(),
@@ -182,8 +188,12 @@ impl Driver for Arc<Volumes> {
     }
 
     async fn release(&self, _: &OwnMounts, _: &dyn SmbServer) -> Result<()> {
-        let is_drained = || self.replica.read(|state| state.is_drained(self.replica.id()));
-        while self.is_holder() && is_drained() {
+        // If the volumes have to move and cannot be unmounted, this times out, and the node agrees to a fence.
+        let here = self.replica.id();
+        let must_move = |state: &State| {
+            state.is_drained(here) || (!state.is_service_up(here) && mover::has_successor(state, here))
+        };
+        while self.is_holder() && self.replica.read(must_move) {
             sleep(PROGRESS_INTERVAL).await;
         }
         // A node that has lost the volumes cannot write to them any more, and a sync could hang.
@@ -242,6 +252,7 @@ impl Storage {
         let volumes = self.own_volumes()?;
         let replica = &volumes.replica;
         let forced = async {
+            let _step = volumes.step.lock().await;
             let holder = volumes.holder().filter(|it| *it != replica.id() && replica.is_reachable(*it));
             ensure!(holder.is_none(), "the node that holds the volume is running: drain it instead");
             ensure!(!*volumes.is_mounted.borrow(), "this node has the volume already");

@@ -125,18 +125,22 @@ impl<'a> Guests<'a> {
         let dir = self.site.dir().display();
         let [one, two] = ADDRESSES;
         let public = self.public.map(|address| format!("--public-address {address}")).unwrap_or_default();
+        // Nothing shows that a disk is shared.
+        let storage = if kind == "shared-disk" { "--storage shared-disk" } else { "" };
         run(
             0,
             &format!(
                 "mkdir -pm 777 /srv/data/share; sync; cd /etc/holdfast
-             holdfast init --topology separate --name files1 --address {one} --profile vm --no-start {public} >{dir}/tokens
+             holdfast init --topology separate --name files1 --address {one} --profile vm \
+                  --no-start {public} {storage} >{dir}/tokens
              grep '^kind = .{kind}.' holdfast.toml
              sed -i 's/^node_down_after_ms.*/node_down_after_ms = {TIMEOUT_MS}/' node.toml
              sed -i 's/^# fence_timeout_ms.*/fence_timeout_ms = 120000/' holdfast.toml
              sed -i 's/^# dedicated.*/dedicated = true/' holdfast.toml
              sed -i 's,^# failover_addresses.*,failover_addresses = [\"0.0.0.0/0\"],' holdfast.toml
              mkdir {dir}/vote; cp holdfast.toml {dir}/vote; sync
-             systemctl enable --now holdfast; until holdfast settings show; do sleep 3; done"
+             systemctl enable --now holdfast; until holdfast settings show; do sleep 3; done
+             holdfast settings set heartbeat_interval_ms=300 leader_lease_ms=2000"
             ),
         );
         let token = |role: &str| format!("$(grep -o '{role}[.].*@.*' {dir}/tokens)");

@@ -6,6 +6,7 @@
 
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use async_trait::async_trait;
@@ -111,22 +112,20 @@ impl Lun {
         self.persist(&words).await.map(drop)
     }
 
-    /// Removes the key `other`, and ends the commands that the disk has already accepted with it.
-    async fn preempt(&self, own: &str, other: u64) -> Result<()> {
+    /// Removes the key `other`. Returns whether that has also aborted the commands which the disk had accepted.
+    async fn preempt(&self, own: &str, other: u64) -> Result<bool> {
         let other = format!("--param-sark={other:#x}");
         match self.try_persist(&["--out", "--preempt-abort", own, &other, REGISTRANTS_ONLY]).await? {
-            Ok(_) => Ok(()),
-            // PREEMPT AND ABORT is optional. A reset of the logical unit aborts all commands too, and keeps
-            // the reservation.
+            Ok(_) => Ok(true),
+            // PREEMPT AND ABORT is optional.
             Err((ILLEGAL_REQUEST | INVALID_OPERATION, _)) => {
-                self.persist(&["--out", "--preempt", own, &other, REGISTRANTS_ONLY]).await?;
-                run(&["sg_reset", "--device", "--no-esc", &self.0]).await.map(drop)
+                self.persist(&["--out", "--preempt", own, &other, REGISTRANTS_ONLY]).await.map(|_| false)
             }
             Err((_, why)) => bail!(why),
         }
     }
 
-    async fn acquire(&self, key: u64) -> Result<()> {
+    async fn acquire(&self, key: u64, is_mounted: bool) -> Result<()> {
         require_older(&self.keys().await?, key)?;
         self.register(key).await?;
         // Read again: this machine may have been paused before it registered.
@@ -138,8 +137,14 @@ impl Lun {
         keys.sort_unstable();
         keys.dedup();
         let own = format!("--param-rk={key:#x}");
+        let mut has_aborted = false;
         for other in keys.into_iter().filter(|other| *other != key) {
-            self.preempt(&own, other).await?;
+            has_aborted = self.preempt(&own, other).await?;
+        }
+        // A reset of the logical unit aborts all commands too, and keeps the reservation. An earlier attempt
+        // may have ended between the two steps, so the reset does not depend on a preempted key.
+        if !has_aborted && !is_mounted {
+            run(&["sg_reset", "--device", "--no-esc", &self.0]).await?;
         }
         if self.reserved_by().await?.is_none() {
             self.persist(&["--out", "--reserve", &own, REGISTRANTS_ONLY]).await?;
@@ -270,14 +275,18 @@ impl Device for SharedDisk {
     }
 
     async fn acquire(&self, tenure: Tenure, is_mounted: bool) -> Result<()> {
+        let key = key_of(tenure);
+        if !is_mounted {
+            self.release().await?;
+        }
         for lun in self.luns().await? {
-            let (key, keys) = (key_of(tenure), lun.keys().await?);
-            // A new key would let an old mount write, although another machine has written since.
-            ensure!(!is_mounted || keys.iter().all(|it| *it == key), "it has an old mount of {}", self.path);
-            if !is_mounted {
-                self.release().await?;
+            // A new key would let an old mount write, although another machine has written since. Only the
+            // mount from before `init` has no key yet.
+            let keys = if is_mounted { lun.keys().await? } else { Vec::new() };
+            ensure!(keys.iter().all(|it| *it == key), "it has an old mount of {}", self.path);
+            if keys.is_empty() {
+                lun.acquire(key, is_mounted).await?;
             }
-            lun.acquire(key).await?;
         }
         self.activate("y").await
     }
@@ -292,6 +301,10 @@ impl Device for SharedDisk {
     }
 
     async fn release(&self) -> Result<()> {
+        // A device that this machine has lost, or has not activated, is not in use.
+        if !Path::new(&self.path).exists() {
+            return Ok(());
+        }
         // The other node may resize or move the logical volume, so this machine must forget its layout.
         if self.volume_group().is_some() {
             return self.activate("n").await;

@@ -2,6 +2,7 @@
 //! `fence-peer` handler has the cluster's consent. So dropping the connection shuts a dead primary out.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use async_trait::async_trait;
@@ -97,7 +98,16 @@ impl Status {
 /// Returns a message if a replica of any resource could not take over. This is for DRBD that a hook or a
 /// cluster manager moves.
 pub(crate) async fn outdated_replica() -> Option<String> {
-    Status::of("all").await.and_then(|status| status.require_both_replicas()).err().map(|it| it.to_string())
+    // The status of `all` would leave out a resource that is down.
+    let check = async {
+        let resources = run(&["drbdadm", "sh-resources"]).await?;
+        ensure!(!resources.trim().is_empty(), "a DRBD replica cannot take over (there is no resource)");
+        for resource in resources.split_whitespace() {
+            Status::of(resource).await?.require_both_replicas()?;
+        }
+        Ok(())
+    };
+    check.await.err().map(|error| error.to_string())
 }
 
 /// The values of an option in the output of `drbdadm dump` or `drbdsetup show`.
@@ -146,6 +156,10 @@ impl Drbd {
     }
 
     async fn status(&self) -> Result<Status> {
+        // Without the module, no resource is up.
+        if !Path::new("/proc/drbd").exists() {
+            return Ok(Status(Vec::new()));
+        }
         Status::of(self.resource().await?).await
     }
 
@@ -177,9 +191,7 @@ impl Drbd {
 #[async_trait]
 impl Device for Drbd {
     async fn bring_up(&self) -> Result<()> {
-        // The sidecar's sandbox may load modules, but `drbdsetup events2` does not.
-        let status = self.status().await.ok();
-        if status.is_none_or(|status| status.is_disconnected()) {
+        if self.status().await?.is_disconnected() {
             run(&["modprobe", "drbd"]).await?;
             self.administer(&["adjust"]).await?;
         }
@@ -222,12 +234,13 @@ impl Device for Drbd {
     }
 
     async fn is_acquired(&self) -> Result<bool> {
-        Ok(self.status().await?.is_primary())
+        let status = self.status().await?;
+        Ok(status.is_primary() || status.has("resource", "force-io-failures", "yes"))
     }
 
     async fn fail_io(&self) -> Result<()> {
         let status = self.status().await?;
-        if status.has_only("resource", "suspended", &["no"]) {
+        if status.values("resource", "suspended").iter().all(|it| *it == "no") {
             return Ok(());
         }
         // DRBD 9.1.7 and later can do it in one step.
@@ -235,17 +248,23 @@ impl Device for Drbd {
             return self.administer(&["secondary", "--force"]).await.map(drop);
         }
         // Without its disk, the replica gets no write that the other one lacks, and so no split brain.
-        if !status.has_only("device", "disk", &["Diskless"]) {
+        if !status.has_only("device", "disk", &["Diskless", "Failed"]) {
             self.administer(&["detach", "--force"]).await?;
         }
+        // A disk that is only `Failed` would still get a new generation in its metadata.
+        let is_detached = self.status().await?.has_only("device", "disk", &["Diskless"]);
+        ensure!(is_detached, "DRBD has not detached its disk yet");
         self.administer(&["resume-io"]).await.map(drop)
     }
 
     async fn release(&self) -> Result<()> {
-        // DRBD attaches a disk again only after a restart of the resource.
         let status = self.status().await?;
-        let has_failed_io =
-            !status.replication().here && status.is_primary() && !status.replication().elsewhere;
+        if !status.is_primary() && !status.has("resource", "force-io-failures", "yes") {
+            return Ok(());
+        }
+        // DRBD attaches a disk again only after a restart of the resource.
+        let Replication { here, elsewhere } = status.replication();
+        let has_failed_io = !status.is_primary() || !(here || elsewhere);
         self.administer(&[if has_failed_io { "down" } else { "secondary" }]).await.map(drop)
     }
 

@@ -18,8 +18,11 @@ use super::device::Tenure;
 use crate::mounts::seal;
 use crate::{POLL_INTERVAL, Storage};
 
-/// The pause between two checks of the devices.
+/// How often the holder looks at the replicas, and how often a failing check is repeated.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The pause after a check that has passed. It ends early if a replica is outdated, or the volume moves.
+const PASSED_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The pause before a failed step is retried. Clients may be waiting.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -27,6 +30,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long programs may keep a volume busy that has to move. It is below the time for a release, after which
 /// the node would be fenced.
 const BUSY_MAX: Duration = Duration::from_secs(5);
+
+/// How long the holder tries to mount a volume before it leaves it to another node.
+const UNMOUNTABLE_MAX: Duration = Duration::from_secs(10);
 
 /// What this node has to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,8 +80,10 @@ impl Storage {
     async fn follow_tasks(&self, volumes: &Volumes) {
         let mut progress = Progress::default();
         loop {
+            let step = volumes.step.lock().await;
             let (task, role) = (self.task(volumes), volumes.role());
             let result = volumes.step(task, role, &mut progress).await;
+            drop(step);
             let failure = result.err().map(|error| format!("{error:#}"));
             let finding = failure
                 .as_ref()
@@ -83,13 +91,11 @@ impl Storage {
             self.context.survey.set(Topic::Volume, finding.into());
             let pause = if failure.is_some() { RETRY_INTERVAL } else { CHECK_INTERVAL };
             *volumes.failure.lock() = failure;
-            let tenure =
-                |state: &State| (state.volume_holder(), state.storage(volumes.replica.id()).cloned());
+            // The task also depends on the heartbeats and on the progress of a drain.
             let changed = async {
                 while self.task(volumes) == task && volumes.role().held_since == role.held_since {
-                    let known = volumes.replica.read(|state| (tenure(state), fences(state)));
-                    let changed = volumes.replica.changed(&known, |state| (tenure(state), fences(state)));
-                    _ = timeout(POLL_INTERVAL / 2, changed).await;
+                    let known = volumes.replica.read(holder_and_clients);
+                    _ = timeout(POLL_INTERVAL, volumes.replica.changed(&known, holder_and_clients)).await;
                 }
             };
             _ = timeout(pause, changed).await;
@@ -105,21 +111,20 @@ impl Storage {
         let is_empty = drained_at.is_some_and(|drain| self.context.server.has_completed_drain(drain));
         let is_silent = |node| !replica.peers().has_heard(node, replica.timeouts().now().node_down_after());
         let is_holder_silent = holder.is_some_and(|holder| holder != here && is_silent(holder));
+        let is_unmountable =
+            volumes.unmountable_since.lock().is_some_and(|it| it.elapsed() >= UNMOUNTABLE_MAX);
         replica.read(|state| {
-            let can_take = |node| {
-                state.node(node).is_some_and(|it| it.can_serve() && it.storage.is_some())
-                    && !state.is_drained(node)
-                    && !state.is_remote(node)
-            };
-            let is_successor = |node| node != here && can_take(node) && !state.has_outdated_replica(node);
+            let has_successor = has_successor(state, here);
             match holder {
                 Some(holder) if holder == here => match state.is_service_up(here) {
-                    _ if is_empty => Task::GiveUp,
+                    _ if is_empty || (is_unmountable && has_successor) => Task::GiveUp,
                     true => Task::Serve,
-                    false if is_leaving || state.nodes().any(|(node, _)| is_successor(node)) => Task::GiveUp,
+                    false if is_leaving || has_successor => Task::GiveUp,
                     false => Task::Keep,
                 },
-                _ if is_leaving || !can_take(here) => Task::StandBy(holder),
+                _ if is_leaving || !can_take(state, here) => Task::StandBy(holder),
+                // Let the other node try first.
+                None if is_unmountable && has_successor && volumes.has_just_given_up() => Task::StandBy(None),
                 None => Task::Take(None),
                 // A node that answers gives the volume up by itself, unless its fence has begun.
                 Some(holder) => match state.storage(holder).map(|client| client.state) {
@@ -134,7 +139,8 @@ impl Storage {
     /// Checks whether a failover would work. This is apart from the mover, so that it never delays one.
     async fn check_volumes_repeatedly(&self, volumes: &Volumes) {
         loop {
-            let began = Instant::now();
+            let roles = |state: &State| Vec::from_iter(state.nodes().map(|(_, node)| node.volume));
+            let (began, known) = (Instant::now(), volumes.replica.read(roles));
             let mut findings = self.about_file_ids();
             match volumes.check().await {
                 Ok(warnings) => findings.extend(warnings.into_iter().map(|it| Topic::WeakFence.finding(it))),
@@ -143,20 +149,39 @@ impl Storage {
             let has_failed = findings.iter().any(|found| Topic::Fence.is_of(found));
             *volumes.proved_at.lock() = (!has_failed).then_some(began);
             self.context.survey.set(Topic::WeakFence, Found { findings, ..Found::default() });
-            sleep(CHECK_INTERVAL).await;
+            let pause = if has_failed { CHECK_INTERVAL } else { PASSED_CHECK_INTERVAL };
+            _ = timeout(pause, volumes.replica.changed(&known, roles)).await;
         }
     }
 }
 
-/// The nodes whose fence has begun.
-fn fences(state: &State) -> Vec<NodeId> {
-    state.nodes().map(|(node, _)| node).filter(|node| state.is_being_fenced(*node)).collect()
+fn can_take(state: &State, node: NodeId) -> bool {
+    state.node(node).is_some_and(|it| it.can_serve() && it.storage.is_some())
+        && !state.is_drained(node)
+        && !state.is_remote(node)
+}
+
+/// Whether a node other than `here` could use the volumes.
+pub(super) fn has_successor(state: &State, here: NodeId) -> bool {
+    state.nodes().any(|(node, _)| node != here && can_take(state, node) && !state.has_outdated_replica(node))
+}
+
+/// Changes whenever the volume moves, or a node attaches, releases or is fenced.
+fn holder_and_clients(state: &State) -> (Option<NodeId>, Option<u64>) {
+    (
+        state.volume_holder(),
+        state.nodes().filter_map(|(_, node)| Some(node.storage.as_ref()?.changed_at)).max(),
+    )
 }
 
 impl Volumes {
     fn tenure_of(&self, node: NodeId) -> Tenure {
         let since = self.replica.read(|state| state.volume_role(node).held_since);
         Tenure { cluster: self.replica.members().cluster_id, since }
+    }
+
+    fn has_just_given_up(&self) -> bool {
+        self.unmountable_since.lock().is_some_and(|since| since.elapsed() < 2 * UNMOUNTABLE_MAX)
     }
 
     async fn commit(&self, role: VolumeRole, change: VolumeChange) -> Result<()> {
@@ -173,7 +198,11 @@ impl Volumes {
         }
         match task {
             Task::Serve => {
-                self.serve(role, progress).await?;
+                let served = self.serve(role, progress).await;
+                let has_failed = !*self.is_mounted.borrow() && served.is_err();
+                let since = *self.unmountable_since.lock();
+                *self.unmountable_since.lock() = has_failed.then(|| since.unwrap_or_else(Instant::now));
+                served?;
                 self.record_replication(role).await
             }
             Task::Keep => self.bring_up().await,
@@ -235,6 +264,7 @@ impl Volumes {
             return Err(error);
         }
         info!(?from, "taking the volume");
+        *self.unmountable_since.lock() = None;
         self.commit(role, VolumeChange::Take { has_replica: self.has_replica }).await
     }
 
@@ -296,27 +326,41 @@ impl Volumes {
         })
     }
 
-    async fn give_up(&self, role: VolumeRole, progress: &mut Progress) -> Result<()> {
-        progress.mounted_for = None;
-        let here = self.replica.id();
-        for (volume, device) in self.all.iter().rev() {
-            if let Err(error) = self.unmount(volume).await {
-                let is_overdue = progress.busy_since.get_or_insert_with(Instant::now).elapsed() >= BUSY_MAX;
-                let is_planned = self.replica.read(|state| {
-                    state.is_service_up(here)
-                        && state.node(here).is_some_and(|it| it.is_drained_for(DrainCause::Operator))
-                });
-                match (is_overdue, is_planned) {
-                    (true, true) => self.abort_drain(&error).await,
-                    (true, false) => volume.kill_users().await?,
-                    (false, _) => debug!(%error, "cannot unmount the volume yet"),
-                }
-                return Err(error);
-            }
+    /// One DRBD resource can have several volumes, so all are unmounted before any device is released.
+    async fn unmount_and_release(&self) -> Result<()> {
+        for (volume, _) in self.all.iter().rev() {
+            self.unmount(volume).await?;
+        }
+        for (_, device) in &self.all {
             device.release().await?;
         }
-        info!("unmounted the volume");
-        self.commit(role, VolumeChange::Release).await
+        Ok(())
+    }
+
+    async fn kill_users(&self) -> Result<()> {
+        for (volume, _) in &self.all {
+            volume.kill_users().await?;
+        }
+        Ok(())
+    }
+
+    async fn give_up(&self, role: VolumeRole, progress: &mut Progress) -> Result<()> {
+        progress.mounted_for = None;
+        let Err(error) = self.unmount_and_release().await else {
+            info!("unmounted the volume");
+            return self.commit(role, VolumeChange::Release).await;
+        };
+        let is_overdue = progress.busy_since.get_or_insert_with(Instant::now).elapsed() >= BUSY_MAX;
+        let is_planned = self.replica.read(|state| {
+            let own = state.node(self.replica.id()).filter(|_| state.is_service_up(self.replica.id()));
+            own.is_some_and(|own| own.is_drained_for(DrainCause::Operator))
+        });
+        match (is_overdue, is_planned) {
+            (true, true) => self.abort_drain(&error).await,
+            (true, false) => self.kill_users().await?,
+            (false, _) => debug!(%error, "cannot unmount the volume yet"),
+        }
+        Err(error)
     }
 
     /// Maintenance can wait for a program, such as a backup, that a failover would have to kill.
@@ -336,17 +380,19 @@ impl Volumes {
 
     /// Removes what is left on this machine after another node has taken the volumes.
     async fn end_old_mounts(&self) -> Result<()> {
-        for (volume, device) in self.all.iter().rev() {
-            // A device that is down, or missing, has nothing to end.
-            if volume.mounted().await?.is_some() || device.is_acquired().await.unwrap_or_default() {
-                warn!(mount = volume.mount, "another node has taken the volume; ending its use here");
-                volume.kill_users().await?;
-                device.fail_io().await?;
-                self.unmount(volume).await?;
-                device.release().await?;
-            }
+        let mut is_in_use = false;
+        for (volume, device) in &self.all {
+            is_in_use |= volume.mounted().await?.is_some() || device.is_acquired().await?;
         }
-        Ok(())
+        if !is_in_use {
+            return Ok(());
+        }
+        warn!("another node has taken the volume; ending its use here");
+        self.kill_users().await?;
+        for (_, device) in &self.all {
+            device.fail_io().await?;
+        }
+        self.unmount_and_release().await
     }
 
     /// Fails if this node could not take the volumes over, or hand them over. Returns warnings.

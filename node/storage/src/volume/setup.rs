@@ -93,13 +93,8 @@ async fn stable_name(source: &str) -> Result<String> {
     link.with_context(|| format!("{source} is no SCSI disk with an id: see docs/operating/shared-disk.md"))
 }
 
-async fn is_on_san(mount: &Mount) -> bool {
-    let transports = run(&["lsblk", "--inverse", "--noheadings", "--output", "TRAN", &mount.source]).await;
-    transports.is_ok_and(|all| all.split_whitespace().any(|it| ["iscsi", "fc", "fcoe"].contains(&it)))
-}
-
 /// Finds the volumes below `shares` that Holdfast can move, and their kind. `wanted` is the administrator's
-/// choice. Returns `None` if there are none, or if DRBD's handler shows that another program moves them.
+/// choice, which a shared disk needs. Returns `None` if there are none, or if DRBD's handler shows that another program moves them.
 ///
 /// # Errors
 ///
@@ -122,7 +117,8 @@ pub async fn volumes_under(
                 drbd.require_safe_configuration().await?;
                 replicated.push(VolumeConfig::of(mount, mount.source.clone()).await?);
             }
-        } else if wanted == Some(StorageKind::SharedDisk) || (wanted.is_none() && is_on_san(mount).await) {
+        } else if wanted == Some(StorageKind::SharedDisk) {
+            // Nothing shows whether a disk on a SAN is shared, or whether a cluster manager moves it.
             let device = stable_name(&mount.source).await?;
             SharedDisk::new(&device).require_unreserved().await?;
             shared.push(VolumeConfig::of(mount, device).await?);

@@ -140,7 +140,7 @@ impl Parts {
             has_connections: self.idle_clients.has_own_clients()
                 || (clients.is_none() && self.smbd.lease.runs()),
             has_stuck_processes: service.is_some_and(|service| service.has_stuck_processes()),
-            fence_may_reboot: self.storage.fence_hits_whole_machine(),
+            fence_may_reboot: self.storage.may_need_fence_while_running(),
             objects_to_fence: self.storage.objects_to_fence(),
             key_proof: Vec::new(),
             failed_handles: own.failed_handles.clone(),
