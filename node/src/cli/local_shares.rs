@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use samba::config::{HOMES, SambaConfig, ShareSection};
-use storage::volume::VolumeConfig;
+use storage::config::VolumeConfig;
 use support::mounts::{Mount, Mounts};
 
 /// The mount points at which installers commonly create separate system partitions.

@@ -278,7 +278,9 @@ impl Storage {
         for (kind, point) in BTreeSet::from_iter(points) {
             texts.extend(about_caches(kind, point).await);
         }
-        texts.extend(config.outdated_replica().await);
+        if config.kind == StorageKind::Drbd && self.volumes.is_none() {
+            texts.extend(crate::volume::drbd::outdated_replica().await);
+        }
         if let Some(driver) = self.driver() {
             let own = self.fencer.client(self.context.replica.id());
             texts.extend(driver.check_host_name(own.as_ref(), others));

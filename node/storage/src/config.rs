@@ -1,5 +1,7 @@
 //! The `[storage]` section of the configuration, and how a kind of storage is recognised.
 
+mod volume;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,7 +14,7 @@ use statedb::{Directory, ShareName};
 use support::health_warning::Topic;
 use support::mounts::{KERNEL_FILE_SYSTEMS, Mount, Mounts};
 
-use crate::volume::VolumeConfig;
+pub use self::volume::VolumeConfig;
 
 /// The upper limit for `fence_timeout_ms` and `fence_after_ms`. Few clients would wait longer.
 pub(crate) const FENCE_TIMEOUT_MAX_MS: u64 = 120_000;
@@ -151,14 +153,6 @@ impl StorageConfig {
     #[must_use]
     pub fn needs_fence(&self) -> bool {
         self.kind.needs_fence() || !self.volumes.is_empty()
-    }
-
-    /// Returns a message if a replica of DRBD is out of date, where another program moves it.
-    pub(crate) async fn outdated_replica(&self) -> Option<String> {
-        match self.kind {
-            StorageKind::Drbd if self.volumes.is_empty() => crate::volume::drbd::outdated_replica().await,
-            _ => None,
-        }
     }
 
     /// Whether all nodes can use the storage at the same time. If not, the storage may move to another node

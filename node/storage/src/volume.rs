@@ -29,9 +29,11 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use self::device::{Device, Replication};
-pub use self::setup::{VolumeConfig, check_standby, volumes_under};
+use self::disk::SharedDisk;
+use self::drbd::Drbd;
+pub use self::setup::{check_standby, volumes_under};
 use crate::agent::Agents;
-use crate::config::{Recognised, StorageConfig};
+use crate::config::{Recognised, StorageConfig, StorageKind, VolumeConfig};
 use crate::context::SmbServer;
 use crate::driver::{Driver, OtherHosts};
 use crate::mounts::OwnMounts;
@@ -88,10 +90,15 @@ impl Volumes {
         agents: Agents,
         is_mounted: watch::Sender<bool>,
     ) -> Option<Self> {
-        let device = |volume: &VolumeConfig| (volume.clone(), device::of(config.kind, &volume.device));
+        let device = |volume: &VolumeConfig| -> (_, Box<dyn Device>) {
+            match config.kind {
+                StorageKind::Drbd => (volume.clone(), Box::new(Drbd::new(&volume.device))),
+                _ => (volume.clone(), Box::new(SharedDisk::new(&volume.device))),
+            }
+        };
         (!config.volumes.is_empty()).then(|| Self {
             all: config.volumes.iter().map(device).collect(),
-            has_replica: config.kind == crate::config::StorageKind::Drbd,
+            has_replica: config.kind == StorageKind::Drbd,
             replica: agents.replica.clone(),
             agents,
             is_mounted,
@@ -188,7 +195,7 @@ impl Driver for Arc<Volumes> {
     }
 
     async fn release(&self, _: &OwnMounts, _: &dyn SmbServer) -> Result<()> {
-        // If the volumes have to move and cannot be unmounted, this times out, and the node agrees to a fence.
+        // If the volumes must move but stay busy, this times out, and the node agrees to a fence.
         let here = self.replica.id();
         let must_move = |state: &State| {
             state.is_drained(here) || (!state.is_service_up(here) && mover::has_successor(state, here))

@@ -147,7 +147,7 @@ mod tests {
     fn pair() -> OneServer {
         let mut server = OneServer::new();
         let arbiter = Arbiter::SmbServer;
-        server.apply(&Command::RegisterNode { node: SECOND, instance: Instance(2), arbiter });
+        server.apply(&Command::RegisterNode { node: SECOND, instance: Instance([2; 16]), arbiter });
         change_storage(&mut server, StorageChange::Attach { host: "files1".into() });
         change(&mut server, FIRST, TAKE);
         change(&mut server, FIRST, BOTH);

@@ -6,10 +6,7 @@ use anyhow::Result;
 use async_trait::async_trait;
 use support::program::stdout_of;
 
-use super::disk::SharedDisk;
-use super::drbd::Drbd;
 use crate::PROGRAM_TIMEOUT;
-use crate::config::StorageKind;
 
 /// Which replicas have all writes, as far as this machine sees now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,13 +54,6 @@ pub(super) trait Device: Debug + Send + Sync {
 
     /// Removes whatever keeps this machine from acquiring the device.
     async fn force(&self) -> Result<()>;
-}
-
-pub(super) fn of(kind: StorageKind, path: &str) -> Box<dyn Device> {
-    match kind {
-        StorageKind::Drbd => Box::new(Drbd::new(path)),
-        _ => Box::new(SharedDisk::new(path)),
-    }
 }
 
 /// Runs a program, and returns its output.

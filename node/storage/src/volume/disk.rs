@@ -112,7 +112,7 @@ impl Lun {
         self.persist(&words).await.map(drop)
     }
 
-    /// Removes the key `other`. Returns whether that has also aborted the commands which the disk had accepted.
+    /// Removes the key `other`. Returns whether that has also aborted its pending commands.
     async fn preempt(&self, own: &str, other: u64) -> Result<bool> {
         let other = format!("--param-sark={other:#x}");
         match self.try_persist(&["--out", "--preempt-abort", own, &other, REGISTRANTS_ONLY]).await? {
@@ -232,7 +232,7 @@ impl SharedDisk {
         Ok(())
     }
 
-    /// Fails unless the disks reject this machine's writes. `holder` is the key that they must have, if known.
+    /// Fails unless the disks reject this machine's writes. `holder` is their expected key.
     pub(super) async fn require_shut_out(&self, holder: Option<u64>) -> Result<()> {
         for lun in self.luns().await? {
             lun.require_shut_out(holder).await?;

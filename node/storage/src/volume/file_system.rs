@@ -6,9 +6,9 @@ use support::mounts::{Mount, Mounts};
 use support::{os, processes};
 use tracing::warn;
 
-use super::VolumeConfig;
 use super::device::run;
 use crate::bystanders::{User, users_of};
+use crate::config::VolumeConfig;
 use crate::mounts::is_in_a_unit;
 
 /// The sidecar's unit has a mount namespace of its own. Unlike a job of systemd, this program cannot outlive

@@ -15,6 +15,7 @@ use tracing::{debug, info, warn};
 
 use super::Volumes;
 use super::device::Tenure;
+use crate::config::VolumeConfig;
 use crate::mounts::seal;
 use crate::{POLL_INTERVAL, Storage};
 
@@ -316,7 +317,7 @@ impl Volumes {
     }
 
     /// Unmounts a volume. An error names the programs that use it.
-    async fn unmount(&self, volume: &super::VolumeConfig) -> Result<()> {
+    async fn unmount(&self, volume: &VolumeConfig) -> Result<()> {
         let Err(error) = volume.unmount().await else { return Ok(()) };
         let users = Vec::from_iter(volume.users().await?.into_iter().take(5).map(|user| user.name));
         Err(if users.is_empty() {

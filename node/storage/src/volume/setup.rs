@@ -1,64 +1,21 @@
-//! The entries of `[storage] volumes`, and how `init` and `join` find and check them.
+//! How `init` finds the volumes, and how `join` checks them.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use samba::config::ShareSection;
-use serde::{Deserialize, Serialize};
 use support::mounts::{Mount, Mounts};
 
 use super::device::{Device, run};
 use super::disk::SharedDisk;
 use super::drbd::Drbd;
 use super::file_system::uuid_of;
-use crate::config::{RootsInUse, SharesOnStorage, StorageConfig, StorageKind};
-
-/// The file systems whose journal makes a mount after a crash safe.
-const FILE_SYSTEMS: [&str; 2] = ["ext4", "xfs"];
+use crate::config::{RootsInUse, SharesOnStorage, StorageConfig, StorageKind, VolumeConfig};
 
 /// How the links begin that name a disk by its hardware, best first.
 const STABLE_LINKS: [&str; 2] = ["/dev/disk/by-id/wwn-", "/dev/disk/by-id/scsi-"];
 
-/// A file system that Holdfast mounts on one file server at a time.
-#[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
-#[serde(deny_unknown_fields)]
-pub struct VolumeConfig {
-    /// The mount point.
-    pub mount: String,
-    /// The block device, by a name that is the same on both file servers.
-    pub device: String,
-    /// The UUID of the file system. No other one is mounted.
-    pub uuid: String,
-    /// The type of the file system.
-    pub file_system: String,
-    /// The options for `mount`.
-    #[serde(default = "default_options")]
-    pub options: String,
-}
-
-fn default_options() -> String {
-    "defaults".to_owned()
-}
-
 impl VolumeConfig {
-    /// Whether the root of `share` is on this volume.
-    #[must_use]
-    pub fn has(&self, share: &ShareSection) -> bool {
-        let root = share.fixed_directory().filter(|_| !share.bypasses_kernel());
-        root.is_some_and(|root| Path::new(root.as_str()).starts_with(&self.mount))
-    }
-
-    pub(crate) fn problem(&self) -> Option<String> {
-        let (mount, device) = (Path::new(&self.mount), &self.device);
-        let why = match () {
-            () if mount.is_relative() || mount.parent().is_none() => "mount must be an absolute path below /",
-            () if !device.starts_with("/dev/") => "device must begin with /dev/",
-            () if !FILE_SYSTEMS.contains(&&*self.file_system) => "file_system must be ext4 or xfs",
-            () => return None,
-        };
-        Some(format!("[storage] volumes: {why}, in the entry for {mount:?}"))
-    }
-
     async fn of(mount: &Mount, device: String) -> Result<Self> {
         let point = mount.point.as_str();
         let listed =
@@ -94,7 +51,8 @@ async fn stable_name(source: &str) -> Result<String> {
 }
 
 /// Finds the volumes below `shares` that Holdfast can move, and their kind. `wanted` is the administrator's
-/// choice, which a shared disk needs. Returns `None` if there are none, or if DRBD's handler shows that another program moves them.
+/// choice, which a shared disk needs. Returns `None` if there are none, or if DRBD's handler shows that
+/// another program moves them.
 ///
 /// # Errors
 ///
@@ -106,7 +64,7 @@ pub async fn volumes_under(
 ) -> Result<Option<(StorageKind, Vec<VolumeConfig>)>> {
     let mut found = SharesOnStorage::find(shares, &RootsInUse::new(), mounts).volumes;
     found.retain(|mount| {
-        mount.source.starts_with("/dev/") && PathBuf::from(mount.point.as_str()).parent().is_some()
+        mount.source.starts_with("/dev/") && Path::new(mount.point.as_str()).parent().is_some()
     });
     let may_be = |kind| wanted.is_none_or(|wanted| wanted == kind);
     let (mut replicated, mut shared) = (Vec::new(), Vec::new());

@@ -521,6 +521,16 @@ pub(super) fn records() -> Named<Record> {
             Record::Node(NodeId(2), Node { fence_target: Some(with_machine.into()), ..drained.clone() }),
         ),
         (
+            "node-with-volume",
+            Record::Node(
+                NodeId(2),
+                Node {
+                    volume: statedb::VolumeRole { held_since: 120, is_current: true, changed_at: 140 },
+                    ..drained.clone()
+                },
+            ),
+        ),
+        (
             "node-unhealthy",
             Record::Node(NodeId(2), Node { drain_cause: statedb::DrainCause::Unhealthy, ..drained.clone() }),
         ),
