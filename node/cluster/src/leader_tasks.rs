@@ -25,7 +25,10 @@ use crate::settings::CurrentTimeouts;
 /// The leader checks the state for due work at most this often, however many entries it applies.
 const READ_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
-/// How often the leader checks whether it is drained, and retries a transfer of the leadership.
+/// How often a busy leader checks whether it is drained.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The pause before a transfer of the leadership is retried.
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How many times per heartbeat interval the leader looks for nodes that have been silent for too long. With
@@ -37,8 +40,8 @@ const CHECKS_PER_HEARTBEAT: u32 = 2;
 const LOAD_WINDOW: Duration = Duration::from_secs(10);
 
 /// The minimum number of entries that must be applied in one `LOAD_WINDOW` before the leadership moves to the
-/// busiest node. Under a lighter load, a transfer is not worth its cost: it pauses commits for one leader
-/// lease (0.6 s by default), and saves only about 0.2 ms of forwarding per request.
+/// busiest node. Under a lighter load, a transfer is not worth its cost: it pauses commits for an election,
+/// and saves only about 0.2 ms of forwarding per request.
 const LOAD_MIN: u64 = 1000;
 
 /// A background task of the leader. It commits the log entries that close expired opens, turn the opens of
@@ -166,7 +169,7 @@ impl LeaderPlacement {
     pub async fn hand_over_while_unsuitable(self) {
         loop {
             self.leadership.until_elected().await;
-            sleep(HAND_OVER_INTERVAL).await;
+            sleep(DRAIN_POLL_INTERVAL).await;
             let mut applied = self.applied.watch();
             let (is_drained, is_remote) =
                 self.applied.read(|it| (it.is_drained(self.id), it.is_remote(self.id)));
@@ -181,10 +184,12 @@ impl LeaderPlacement {
                 |node| is_drained || (self.is_near(node) && self.liveness.has_quorum_without_this_node(node));
             let Some(successor) = self.leadership.leading().and_then(|_| self.hand_over.successor(is_wanted))
             else {
+                sleep(HAND_OVER_INTERVAL).await;
                 continue;
             };
             if let Err(error) = self.hand_over.transfer(Some(successor)).await {
                 debug!(error = %error.message(), "failed to transfer the leadership of this drained or remote node");
+                sleep(HAND_OVER_INTERVAL).await;
             }
         }
     }

@@ -18,7 +18,7 @@
 //!
 //! - The **leader lease**: after a follower accepts a heartbeat from its leader, it votes for no other node
 //!   for `leader_lease_ms`. So if a quorum has accepted a heartbeat within the last `leader_lease_ms`, no
-//!   other node can be the leader.
+//!   other node can be the leader. A leader that steps down can release its followers for one successor.
 //! - The **service lease**: the leader tells each SMB service how long ago a quorum last accepted one of the
 //!   leader's heartbeats. Counted from that moment, the service may serve for `self_fence_after_ms`
 //!   ([`crate::service_lease`]). While no leader responds, a majority of the nodes prolongs the lease (see
@@ -76,6 +76,10 @@ use crate::voters::Voters;
 /// heartbeats stop. The value is longer than any single step of these threads, and shorter than any client's
 /// timeout.
 const STUCK_AFTER: Duration = Duration::from_secs(3);
+
+/// The heartbeat interval during a hand-over. The successor campaigns when it knows that its log is the
+/// newest.
+const HAND_OVER_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Describes the term in which this node is the Raft leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -386,10 +390,10 @@ impl Liveness {
         self.shared.wake.notify_one();
     }
 
-    /// Whether this node may vote in `term`, for itself or another node. Returns false while a leader lease
-    /// is valid. Once this has returned true, the node follows no leader of an earlier term.
-    pub(crate) fn may_vote(&self, term: u64) -> bool {
-        self.shared.table().may_vote(term, LeaseInstant::now())
+    /// Whether this node may vote in `term` for `candidate`, which may be itself. Returns false while a
+    /// leader lease binds it. Once this has returned true, the node follows no leader of an earlier term.
+    pub(crate) fn may_vote(&self, term: u64, candidate: u64) -> bool {
+        self.shared.table().may_vote(term, candidate, LeaseInstant::now())
     }
 
     /// Returns the time at which this leader sent the newest heartbeat that a quorum has accepted. Only
@@ -574,7 +578,10 @@ impl Shared {
         let mut owner = self.lease.owner();
         loop {
             self.round();
-            let heartbeat = self.identity.timeouts.now().heartbeat_interval();
+            let heartbeat = match self.table().is_handing_over(LeaseInstant::now()) {
+                true => HAND_OVER_INTERVAL,
+                false => self.identity.timeouts.now().heartbeat_interval(),
+            };
             // If the leader lease expires before the next heartbeat is due, sleep only until it expires. This
             // node is then free to vote, and the early heartbeat tells the peers so at once.
             let followed_at = self.table().followed_at();
@@ -854,7 +861,9 @@ impl Shared {
             last_log_id: raft.as_ref().and_then(|raft| raft.last_position()).map(Into::into),
             hears: table.reachable_nodes(now).into_iter().collect(),
             sync_us: raft.as_ref().map_or(0, |raft| heartbeats::micros(raft.sync_time())),
-            successor: table.successor(),
+            successor: table.successor(now),
+            released_in: table.released_in(now),
+            named_in: table.named_in(),
             state_digest: raft.and_then(|raft| raft.state_digest()),
             newest_version: self.identity.newest_version.0,
             is_recovering,
@@ -877,10 +886,11 @@ impl Shared {
             let now = LeaseInstant::now();
             table.heard(peer, now);
             if let Some(successor) = state.successor {
-                table.succeeds(peer, successor, now);
+                table.succeeds(peer, successor, state.released_in, now);
             }
             let Some(peer) = table.peers.get_mut(&peer) else { return };
-            let has_changed = peer.state.votes != state.votes;
+            let awaited = |it: &pb::PeerState| (it.votes, it.successor, it.named_in, it.released_in);
+            let has_changed = awaited(&peer.state) != awaited(&state);
             peer.state = state;
             peer.state_at = Some(now);
             has_changed
@@ -908,9 +918,15 @@ impl Shared {
 
     /// Locks and returns this leader's failure detector. A fresh detector is created for each term.
     fn detector(&self, leading: &Leading, timeouts: &Timeouts) -> MappedMutexGuard<'_, Detector> {
+        // No part of the last service leases need have passed before the election of a named successor.
+        let is_successor = self.table().named_in().is_some();
         let new = || {
             let elected_at = LeaseInstant::now() - leading.since.elapsed();
-            let detector = Detector::new(elected_at + timeouts.node_down_after_election());
+            let wait = match is_successor {
+                true => timeouts.node_down_after(),
+                false => timeouts.node_down_after_election(),
+            };
+            let detector = Detector::new(elected_at + wait);
             TermDetector { term: leading.term, detector }
         };
         let mut known = self.detector.lock();

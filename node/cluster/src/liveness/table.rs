@@ -120,7 +120,20 @@ struct Rank {
 #[derive(Clone, Copy, Debug)]
 struct Promise {
     leader: u64,
+    term: u64,
     since: LeaseInstant,
+    /// The successor that the leader has named.
+    successor: Option<u64>,
+    /// Whether the leader has stepped down, so that this node may vote for `successor` at once.
+    is_released: bool,
+}
+
+/// A leader's permission to elect its successor before the leader lease expires.
+#[derive(Clone, Copy, Debug)]
+struct Release {
+    to: u64,
+    term: u64,
+    at: LeaseInstant,
 }
 
 /// Tracks the elections that have taken place since this node last had a leader.
@@ -187,6 +200,8 @@ pub(super) struct Table {
     has_handed_over: bool,
     /// A requested transfer of the leadership: the successor, if one is named, and the time of the request.
     hands_over: Option<HandOverRequest>,
+    /// Set when this node has stepped down for a successor that knows of it.
+    release: Option<Release>,
     /// The successor that the outgoing leader has named, and the time until which elections prefer that
     /// successor.
     preferred: Option<PreferredSuccessor>,
@@ -215,6 +230,7 @@ impl Table {
             aside_until: None,
             has_handed_over: false,
             hands_over: None,
+            release: None,
             preferred: None,
         }
     }
@@ -355,16 +371,35 @@ impl Table {
             return false;
         }
         self.term_min = Some(term);
-        self.promise = Some(Promise { leader, since: now });
+        let successor = self.promise.filter(|it| it.term == term).and_then(|it| it.successor);
+        self.promise = Some(Promise { leader, term, since: now, successor, is_released: false });
         self.candidacy = Candidacy::default();
         true
     }
 
+    fn valid_promise(&self, now: LeaseInstant) -> Option<Promise> {
+        self.promise.filter(|promise| now < promise.since + self.timeouts.leader_lease())
+    }
+
     /// The leader that this node follows, or `None` if there is no unexpired leader lease.
     pub(super) fn leader(&self, now: LeaseInstant) -> Option<u64> {
-        self.promise
-            .filter(|promise| now < promise.since + self.timeouts.leader_lease())
-            .map(|promise| promise.leader)
+        self.valid_promise(now).filter(|promise| !promise.is_released).map(|promise| promise.leader)
+    }
+
+    /// Whether this node's promise keeps it from voting for `candidate`.
+    fn is_bound(&self, candidate: u64, now: LeaseInstant) -> bool {
+        self.valid_promise(now).is_some_and(|it| !it.is_released || it.successor != Some(candidate))
+    }
+
+    /// Whether the leader has just stepped down, and its successor may be elected.
+    pub(super) fn is_handing_over(&self, now: LeaseInstant) -> bool {
+        self.valid_promise(now).is_some_and(|it| it.is_released && Some(it.term) == self.term_min)
+    }
+
+    /// The term of the last leader that this node has followed, if that leader has named it as its successor.
+    /// This node may then have been elected before that leader's lease had expired.
+    pub(super) fn named_in(&self) -> Option<u64> {
+        self.promise.filter(|promise| promise.successor == Some(self.id)).map(|promise| promise.term)
     }
 
     /// When the newest heartbeat of a leader arrived.
@@ -372,14 +407,14 @@ impl Table {
         self.promise.map(|promise| promise.since)
     }
 
-    /// Whether this node may vote in `term`, for itself or another node. Once this has returned true, the
-    /// node follows no leader of an earlier term.
-    pub(super) fn may_vote(&mut self, term: u64, now: LeaseInstant) -> bool {
+    /// Whether this node may vote in `term` for `candidate`, which may be itself. Once this has returned
+    /// true, the node follows no leader of an earlier term.
+    pub(super) fn may_vote(&mut self, term: u64, candidate: u64, now: LeaseInstant) -> bool {
         // Like its followers, a leader must not vote until its own leader lease has expired.
         let followed_at = self.term_min.and_then(|leads_in| self.quorum_followed_at(leads_in, now));
         let leads_still = !self.peers.is_empty()
             && followed_at.is_some_and(|followed_at| now.since(followed_at) < self.timeouts.leader_lease());
-        if self.leader(now).is_some() || leads_still {
+        if self.is_bound(candidate, now) || leads_still {
             return false;
         }
         if Some(term) > self.term_min {
@@ -462,7 +497,7 @@ impl Table {
             rank(state.last_log_id.map(LogId::from), is_unfit, state.hears.len(), *id)
         });
         let ranks: Vec<_> = ranks.collect();
-        if !is_electable || self.aside_until.is_some_and(|until| now < until) {
+        if !is_electable || self.is_bound(self.id, now) || self.aside_until.is_some_and(|until| now < until) {
             self.candidacy.electable_since = None;
             return false;
         }
@@ -503,26 +538,53 @@ impl Table {
         self.hands_over = Some(HandOverRequest { to, at: now });
     }
 
-    /// The node to which this leader was asked to transfer the leadership. Returns `None` once the leader has
-    /// stepped down.
-    pub(super) fn successor(&self) -> Option<u64> {
-        self.hands_over.and_then(|request| request.to)
+    /// The node to which this leader was asked to transfer the leadership, or has just released its
+    /// followers.
+    pub(super) fn successor(&self, now: LeaseInstant) -> Option<u64> {
+        self.hands_over.and_then(|request| request.to).or(self.valid_release(now).map(|it| it.to))
     }
 
-    /// Notes the successor that a leader has named.
-    pub(super) fn succeeds(&mut self, leader: u64, successor: u64, now: LeaseInstant) {
-        if self.leader(now) == Some(leader) {
-            let until = now + SUCCESSOR_PREFERRED_LEASES * self.timeouts.leader_lease();
-            self.preferred = Some(PreferredSuccessor { node: successor, until });
-        }
+    /// The term in which this node has just stepped down for its [successor](Self::successor).
+    pub(super) fn released_in(&self, now: LeaseInstant) -> Option<u64> {
+        self.valid_release(now).map(|release| release.term)
+    }
+
+    fn valid_release(&self, now: LeaseInstant) -> Option<Release> {
+        self.release.filter(|it| self.hands_over.is_none() && now.since(it.at) < self.timeouts.leader_lease())
+    }
+
+    /// Notes the successor that a leader has named. `released_in` says that it has stepped down in that term.
+    pub(super) fn succeeds(
+        &mut self,
+        leader: u64,
+        successor: u64,
+        released_in: Option<u64>,
+        now: LeaseInstant,
+    ) {
+        let Some(promise) = self.valid_promise(now).filter(|promise| promise.leader == leader) else {
+            return;
+        };
+        let until = now + SUCCESSOR_PREFERRED_LEASES * self.timeouts.leader_lease();
+        self.preferred = Some(PreferredSuccessor { node: successor, until });
+        let is_released = released_in == Some(promise.term);
+        self.promise = Some(Promise { successor: Some(successor), is_released, ..promise });
     }
 
     /// Returns the reason why this leader should step down now, if there is one. `led_for` is how long it has
     /// been the leader. After returning a reason, the node stops acting as the leader for `ASIDE_FOR_LEASES`
     /// lease periods.
     pub(super) fn should_step_down(&mut self, led_for: Duration, now: LeaseInstant) -> Option<StepDown> {
-        let is_announced =
-            |request: HandOverRequest| now.since(request.at) >= self.timeouts.heartbeat_interval();
+        // A successor that knows its role waits longer before it declares a node down. Only then is it safe
+        // to elect it at once.
+        let has_accepted = |to: &u64| {
+            self.peers
+                .get(to)
+                .is_some_and(|peer| peer.state.named_in.is_some_and(|it| Some(it) == self.term_min))
+        };
+        let accepted = self.hands_over.and_then(|request| request.to).filter(has_accepted);
+        let is_announced = |request: HandOverRequest| {
+            accepted.is_some() || now.since(request.at) >= self.timeouts.heartbeat_interval()
+        };
         // Blame stalled commits on this leader only after it has led for a while, because the stall may have
         // begun under the previous leader.
         let is_stalled = led_for >= self.timeouts.stalled_after() && self.has_replacement(now);
@@ -539,6 +601,7 @@ impl Table {
             self.failed_at = Some(now);
         }
         self.hands_over = None;
+        self.release = accepted.zip(self.term_min).map(|(to, term)| Release { to, term, at: now });
         self.has_handed_over = reason == StepDown::HandOver;
         self.unfit_since = None;
         self.aside_until = Some(now + ASIDE_FOR_LEASES * self.timeouts.leader_lease());
@@ -618,8 +681,8 @@ mod tests {
     fn a_follower_votes_for_no_other_node_while_the_leader_lease_runs() {
         let (mut table, now) = table(2, 3);
         assert!(table.follow(1, 5, now));
-        assert!(!table.may_vote(6, now + LEASE - ms(1)));
-        assert!(table.may_vote(6, now + LEASE));
+        assert!(!table.may_vote(6, 3, now + LEASE - ms(1)));
+        assert!(table.may_vote(6, 3, now + LEASE));
         assert!(!table.follow(1, 5, now + LEASE), "the leader of an earlier term");
         assert!(table.follow(3, 6, now + LEASE));
     }
@@ -687,8 +750,8 @@ mod tests {
             Some(now + ms(10)),
             "the older of the newest two"
         );
-        assert!(!table.may_vote(6, now + ms(10) + LEASE - ms(1)));
-        assert!(table.may_vote(6, now + ms(10) + LEASE));
+        assert!(!table.may_vote(6, 3, now + ms(10) + LEASE - ms(1)));
+        assert!(table.may_vote(6, 3, now + ms(10) + LEASE));
         assert!(!table.may_lead(5, now + ms(10) + LEASE), "it has voted in term 6");
     }
 
@@ -726,11 +789,11 @@ mod tests {
                 for (table, assumed) in tables.iter_mut().zip(assumed) {
                     receives(table, 3 - table.id, voter(assumed), now);
                     for (.., term) in campaigns.iter().filter(|(at, ..)| at + LATENCY_MS == millis) {
-                        assert!(table.may_vote(*term, now));
+                        assert!(table.may_vote(*term, 0, now));
                     }
                     if table.should_campaign(entry(7), now) {
                         let term = table.term_min.expect("a term") + 1;
-                        assert!(table.may_vote(term, now));
+                        assert!(table.may_vote(term, 0, now));
                         campaigns.push((millis, table.id, term));
                     }
                 }
@@ -753,11 +816,11 @@ mod tests {
         let (mut leader, start) = table(1, 3);
         leader.leads(5);
         leader.hand_over(Some(3), start);
-        assert_eq!(leader.successor(), Some(3));
+        assert_eq!(leader.successor(start), Some(3));
         assert_eq!(leader.should_step_down(LONG, start), None, "its peers do not know the successor yet");
         let aside_at = start + HEARTBEAT;
         assert_eq!(leader.should_step_down(LONG, aside_at), Some(StepDown::HandOver));
-        assert!(!leader.may_lead(5, aside_at) && leader.successor().is_none());
+        assert!(!leader.may_lead(5, aside_at) && leader.successor(aside_at).is_none());
         assert!(!leader.return_if_needed(aside_at), "no successor leads yet");
         assert!(leader.follow(3, 6, aside_at) && leader.return_if_needed(aside_at));
 
@@ -769,15 +832,41 @@ mod tests {
         let late = over + ELECTION_LEASES * LEASE;
         for (table, other) in [(&mut second, 3), (&mut third, 2)] {
             assert!(table.follow(1, 5, start));
-            table.succeeds(2, 3, start);
+            table.succeeds(2, 3, None, start);
             assert_eq!(table.preferred, None, "only a leader has a successor");
-            table.succeeds(1, 3, start);
+            table.succeeds(1, 3, None, start);
             receives(table, other, voter(7), over);
         }
         assert!(!third.should_campaign(entry(6), over), "node 2 has a longer log, and would not vote for it");
         assert!(!second.should_campaign(entry(7), over) && third.should_campaign(entry(7), over));
         receives(&mut second, 3, voter(7), late);
         assert!(second.should_campaign(entry(7), late), "node 3 was not elected");
+    }
+
+    #[test]
+    fn only_a_successor_that_knows_its_role_is_elected_before_the_lease_expires() {
+        let (mut leader, now) = table(1, 3);
+        leader.leads(5);
+        leader.hand_over(Some(3), now);
+        let (mut second, mut third) = (table(2, 3).0, table(3, 3).0);
+        for (table, other) in [(&mut second, 3), (&mut third, 2)] {
+            assert!(table.follow(1, 5, now));
+            table.succeeds(1, 3, leader.released_in(now), now);
+            receives(table, other, voter(7), now);
+            assert!(!table.may_vote(6, 3, now), "the leader has not stepped down");
+        }
+        assert_eq!(leader.should_step_down(LONG, now), None);
+
+        receives(&mut leader, 3, PeerState { named_in: third.named_in(), ..voter(7) }, now);
+        assert_eq!(leader.should_step_down(LONG, now), Some(StepDown::HandOver));
+        second.succeeds(1, 3, Some(4), now);
+        assert!(!second.may_vote(6, 3, now), "that release is of another term");
+        for table in [&mut second, &mut third] {
+            table.succeeds(1, leader.successor(now).unwrap(), leader.released_in(now), now);
+        }
+        assert!(!second.should_campaign(entry(8), now) && !third.may_vote(6, 2, now));
+        assert!(third.should_campaign(entry(7), now) && second.may_vote(6, 3, now));
+        assert_eq!((second.named_in(), third.named_in()), (None, Some(5)));
     }
 
     #[test]

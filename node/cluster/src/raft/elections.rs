@@ -46,7 +46,7 @@ impl Elections {
         let known = Known::from(&self.watched.vote());
         let vote = convert::vote_of_sender("VoteRequest", request.vote, from, &known).map_err(invalid)?;
         let last = request.last_log_id.map(LogId::from);
-        let response = if self.voting.is_allowed() && self.liveness.may_vote(vote.leader_id.term) {
+        let response = if self.voting.is_allowed() && self.liveness.may_vote(vote.leader_id.term, from) {
             cast_vote(&self.openraft, vote, last).await.map_err(stopped)?
         } else {
             // This node may not vote for the candidate, so refuse without calling openraft. Our own vote and

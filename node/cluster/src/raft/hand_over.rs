@@ -1,7 +1,8 @@
 //! Transfers the leadership to another node.
 //!
-//! The leader names its successor in its heartbeats, and steps down one heartbeat later. Once the leader
-//! lease has expired, the successor is the first node to campaign ([`crate::liveness`]).
+//! The leader names its successor in its heartbeats. When the successor has answered, the leader steps down
+//! and lets its followers elect that node at once. Without an answer, it steps down one heartbeat later, and
+//! the election waits for the leader lease ([`crate::liveness`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +25,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a leadership transfer waits for the new leader to be elected. This must be shorter than the 5 s
 /// timeout of the operator's command. It must also be longer than the leader lease (by default at most a
-/// second), because the election cannot start until that lease has expired.
+/// second), because the election may have to wait until that lease has expired.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How many log entries a node may lag behind and still be chosen as the next leader. To win the election, it
