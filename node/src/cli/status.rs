@@ -294,6 +294,10 @@ fn status_text(status: &StatusResponse, is_verbose: bool) -> String {
     let mut text = format!("{}\n{}", headline(status), nodes_table(status));
     text.extend(is_verbose.then(|| obligations_table(status)));
     text.extend(last_failover(status));
+    let failover_ms = status.nodes.iter().filter_map(|node| node.report.as_ref()?.failover_ms).max();
+    text.extend(
+        failover_ms.map(|ms| format!("\nAfter a death, clients would wait about {} s.\n", ms.div_ceil(1000))),
+    );
     let members: Vec<_> = status
         .nodes
         .iter()

@@ -18,6 +18,7 @@ use anyhow::{Result, ensure};
 use async_trait::async_trait;
 use cluster::replica::Replica;
 use futures::future::join_all;
+use parking_lot::Mutex;
 use proto::pb::ops::v1::Finding;
 use statedb::{NodeId, StorageClient, StorageState};
 use support::health_warning::Topic;
@@ -33,13 +34,18 @@ use crate::mounts::OwnMounts;
 use crate::objections::machine_of;
 use crate::{POLL_INTERVAL, PROGRAM_TIMEOUT, host_name};
 
+/// If a fence takes longer than this, the status warns. A Mac waits 45 s for a response.
+const SLOW_FENCE: Duration = Duration::from_secs(30);
+
 /// The fence agents of all hosts.
 #[derive(Debug)]
 pub(crate) struct Agents {
     /// The directory with their options files.
-    pub(crate) dir: PathBuf,
-    pub(crate) data_dir: PathBuf,
+    dir: PathBuf,
+    data_dir: PathBuf,
     pub(crate) replica: Replica,
+    /// The agents of each other host as of its last check, with what has been learned about them.
+    checked: Mutex<BTreeMap<String, Vec<Agent>>>,
 }
 
 /// Another node, as this one sees it.
@@ -68,6 +74,14 @@ impl Driver for Agents {
         Ok(String::new())
     }
 
+    fn patience(&self, node: NodeId) -> Duration {
+        self.agents_of(node).iter().map(Agent::patience).max().unwrap_or_default()
+    }
+
+    fn expected_time(&self, node: NodeId) -> Option<Duration> {
+        self.agents_of(node).first().map(Agent::expected_time)
+    }
+
     fn own_watchdog(&self) -> Option<PathBuf> {
         self.of(&host_name()).ok()?.watchdog
     }
@@ -91,7 +105,25 @@ impl Driver for Agents {
             let others = files.iter().filter(|(other, _)| *other != name);
             let strangers = Vec::from_iter(others.flat_map(|(_, fences)| &fences.agents));
             let host = Host { name, agents, data_dir: &self.data_dir, signs: &Peer(&self.replica, node) };
-            let Checked { working, mut failures, doubts } = host.check(&strangers).await;
+            let Checked { working, mut failures, doubts, times } = host.check(&strangers).await;
+            let learned = |(agent, status_time): (&Agent, _)| Agent {
+                status_time,
+                // Metadata that could not be read are asked for again.
+                metadata: agent
+                    .metadata
+                    .get()
+                    .copied()
+                    .flatten()
+                    .map(|it| Some(it).into())
+                    .unwrap_or_default(),
+                ..agent.clone()
+            };
+            let learned = Vec::from_iter(agents.iter().zip(times).map(learned));
+            let slow = learned.first().map(Agent::expected_time).filter(|time| *time > SLOW_FENCE);
+            warnings.extend(slow.filter(|_| failures.is_empty()).map(|time| {
+                format!("the fence of {name} would take {} s, and clients may give up before: put a faster fence first in its file", time.as_secs())
+            }));
+            self.checked.lock().insert(name.clone(), learned);
             if watchdog.is_some() && !has_watchdog {
                 failures.push(format!("the watchdog of {name} does not run: see its own options file there"));
             }
@@ -157,6 +189,15 @@ fn host_of(replica: &Replica, node: NodeId) -> Result<String> {
 }
 
 impl Agents {
+    pub(crate) fn new(dir: &Path, data_dir: &Path, replica: Replica) -> Self {
+        Self { dir: dir.to_owned(), data_dir: data_dir.to_owned(), replica, checked: Mutex::default() }
+    }
+
+    fn agents_of(&self, node: NodeId) -> Vec<Agent> {
+        let host = machine_of(&self.replica, node).ok().map(|machine| machine.host);
+        host.and_then(|host| self.checked.lock().get(&*host).cloned()).unwrap_or_default()
+    }
+
     /// Whether an agent is configured for `node`.
     pub(crate) fn can_fence(&self, node: NodeId) -> bool {
         host_of(&self.replica, node).and_then(|host| self.of(&host)).is_ok_and(|it| !it.agents.is_empty())
@@ -173,7 +214,14 @@ impl Agents {
     }
 
     fn of(&self, host: &str) -> Result<Fences> {
-        Fences::read(&self.dir, host)
+        let mut fences = Fences::read(&self.dir, host)?;
+        let checked = self.checked.lock();
+        for (agent, known) in fences.agents.iter_mut().zip(checked.get(host).into_iter().flatten()) {
+            if (&agent.program, &agent.options) == (&known.program, &known.options) {
+                agent.clone_from(known);
+            }
+        }
+        Ok(fences)
     }
 }
 

@@ -40,6 +40,16 @@ pub(crate) trait Driver: Debug + Send + Sync {
         Duration::ZERO
     }
 
+    /// See [`Fence::patience`].
+    fn patience(&self, _node: NodeId) -> Duration {
+        Duration::ZERO
+    }
+
+    /// How long a fence of `node` takes if all goes well. `None` if only its watchdog can fence it.
+    fn expected_time(&self, _node: NodeId) -> Option<Duration> {
+        Some(self.delay())
+    }
+
     /// How long the storage itself keeps the buffered writes of a silent client valid. `None` if the fence
     /// does not shorten such a time.
     fn keeps_buffers_for(&self) -> Option<Duration> {
@@ -143,5 +153,9 @@ impl Fence for AnyDriver {
 
     fn delay(&self) -> Duration {
         self.0.delay()
+    }
+
+    fn patience(&self, node: NodeId) -> Duration {
+        self.0.patience(node)
     }
 }

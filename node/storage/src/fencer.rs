@@ -25,7 +25,7 @@ use crate::{POLL_INTERVAL, RETRY_INTERVAL};
 pub(crate) const LAST_TIMEOUT: Duration = Duration::from_millis(2 * FENCE_TIMEOUT_MAX_MS);
 
 /// Added to the timeout of a watchdog, for the inaccuracy of the device and a late last feeding.
-const WATCHDOG_MARGIN: Duration = Duration::from_secs(2);
+pub(crate) const WATCHDOG_MARGIN: Duration = Duration::from_secs(2);
 
 /// Cuts machines off from one kind of storage.
 pub trait Fence {
@@ -36,6 +36,12 @@ pub trait Fence {
 
     /// How long a fence has to wait even if all goes well. This time is added to the fence's timeout.
     fn delay(&self) -> Duration;
+
+    /// How long an attempt to fence `node` may take by its own limits. It is not ended before, because the
+    /// next attempt would be no faster.
+    fn patience(&self, _node: NodeId) -> Duration {
+        Duration::ZERO
+    }
 }
 
 /// Fences other nodes on behalf of the cluster.
@@ -108,8 +114,11 @@ impl<D: Fence> Fencer<D> {
                 Some(_) => fencer_heard_at.elapsed() >= replica.timeouts().now().node_down_after(),
                 None => state == StorageState::Fencing,
             };
-            let left = (self.fence_timeout(state) + watchdog.unwrap_or_default())
-                .saturating_sub(timeout_began_at.elapsed());
+            let patience =
+                self.driver.as_ref().filter(|_| client.fencer.is_some()).map(|it| it.patience(node));
+            let left =
+                (self.fence_timeout(state) + patience.unwrap_or_default() + watchdog.unwrap_or_default())
+                    .saturating_sub(timeout_began_at.elapsed());
             match self.driver.as_ref().filter(|_| !is_outdated()) {
                 _ if left.is_zero() => {
                     error!(node_id = %node, "the storage fence has failed; closing the handles of the node");
@@ -170,6 +179,7 @@ impl<D: Fence> Fencer<D> {
         info!(target: audit::TARGET, node_id = %node, grounds, "fencing a dead node at the storage");
         // One attempt may use only half of the timeout, so that another node has time to try as well.
         let limit = (driver.delay() + self.fence_timeout(StorageState::Fencing)) / 2;
+        let limit = limit.max(driver.patience(node));
         let by_driver = async {
             let fenced = timeout(limit, driver.fence(&self.replica, node)).await;
             fenced.with_context(|| format!("no result within {limit:?}"))?

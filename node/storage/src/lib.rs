@@ -224,7 +224,7 @@ fn new_driver(config: &StorageConfig, data_dir: &Path, context: &Context) -> Opt
 }
 
 fn agents(config: &StorageConfig, data_dir: &Path, context: &Context) -> Agents {
-    Agents { dir: config.agents_dir.clone(), data_dir: data_dir.to_owned(), replica: context.replica.clone() }
+    Agents::new(&config.agents_dir, data_dir, context.replica.clone())
 }
 
 fn may_have_clients(state: &State, node: NodeId) -> bool {

@@ -12,6 +12,7 @@ use tracing::info;
 use crate::config::StorageConfig;
 use crate::context::Context;
 use crate::driver::Driver;
+use crate::fencer::WATCHDOG_MARGIN;
 use crate::mounts::is_in_a_unit;
 use crate::watchdog::{self, Watchdog};
 use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, RETRY_INTERVAL, Storage, host_name};
@@ -113,6 +114,22 @@ impl Storage {
             || self.shares.lock().as_ref().is_none_or(|shares| {
                 shares.iter().any(|found| found.mount.is_some() || found.share.has_ceph_proxy)
             })
+    }
+
+    /// How long after the death of another file server this one could begin to serve its clients, at worst.
+    /// `None` if this node fences no other.
+    pub fn failover_time(&self) -> Option<Duration> {
+        let (replica, driver) = (&self.context.replica, self.driver()?);
+        let others = replica.read(|state| {
+            let others = state.others_at_site_of(replica.id()).filter(|(_, node)| node.storage.is_some());
+            Vec::from_iter(others.map(|(id, _)| (id, state.fence_terms(id))))
+        });
+        let time = |(node, terms): (_, FenceTerms)| {
+            let by_driver = driver.expected_time(node).map(|it| it + Duration::from_millis(terms.grace.0));
+            let reset = Duration::from_millis(terms.watchdog.0);
+            by_driver.into_iter().chain((!reset.is_zero()).then_some(reset + WATCHDOG_MARGIN)).min()
+        };
+        Some(replica.timeouts().now().node_down_after() + others.into_iter().filter_map(time).max()?)
     }
 
     /// See [`Driver::why_unidentified`].

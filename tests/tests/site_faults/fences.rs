@@ -14,6 +14,7 @@ const IPMITOOL: &str = r#"cd "${0%/*}"
 while [ "$1" != -H ]; do shift; done
 controller=$2
 shift $(($# - 1))
+[ ! -e slow ] || sleep 4
 if [ "$1" = status ]; then echo "Chassis Power is $(cat "$controller" || echo off)"; exit; fi
 echo "$1" >"$controller"; echo "$controller $1" >>log"#;
 
@@ -53,6 +54,12 @@ impl Site {
         Self { cluster: Logged(Cluster::start(options).await.unwrap()), machines, dir }
     }
 
+    async fn until_switched_off_and_on_once(&self) {
+        let log = || fs::read_to_string(self.dir.path().join("log")).unwrap();
+        wait::until!(log().ends_with(" on\n"), "power for the machine");
+        assert_eq!(log().lines().count(), 2, "{}", log());
+    }
+
     /// Cuts the serving node off. Returns how many handles come back, and what has been switched by then.
     async fn cut_off(&mut self) -> (usize, String) {
         let cluster = &self.cluster.0;
@@ -84,7 +91,26 @@ fn the_right_controller_is_green_and_saves_the_handles() {
     in_network(async {
         let mut site = Site::start(&controller("HOST.bmc")).await;
         site.cluster.0.wait_for_protection(1).await.unwrap();
-        assert_eq!(site.cut_off().await, (10, "HOST.bmc off\nHOST.bmc on\n".to_owned()));
+        let (reclaimed, log) = site.cut_off().await;
+        assert!(reclaimed == 10 && log.starts_with("HOST.bmc off\n"), "{reclaimed} after {log:?}");
+        site.until_switched_off_and_on_once().await;
+    });
+}
+
+/// Half of the fence's timeout passes before the agent has confirmed that the power is off.
+#[test(Samba, Packages(&["fence-agents"]), Networks, Long)]
+fn a_slow_controller_is_not_started_over_and_the_status_shows_its_time() {
+    in_network(async {
+        let mut site = Site::start(&controller("HOST.bmc").replace("wait=0", "wait=2")).await;
+        fs::write(site.dir.path().join("slow"), "").unwrap();
+        site.cluster.0.restart_sidecar(1).await.unwrap();
+        // The timeout, the wait for a virtual machine, and three calls of the controller with a pause.
+        let is_shown = |status: &StatusResponse| {
+            status.nodes[1].report.as_ref().is_some_and(|it| it.failover_ms >= Some(3000 + 14_000))
+        };
+        site.cluster.0.wait_until("the time of the fence", 1, is_shown).await.unwrap();
+        assert_eq!(site.cut_off().await.0, 10);
+        site.until_switched_off_and_on_once().await;
     });
 }
 

@@ -7,19 +7,21 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
+use futures::StreamExt;
 use futures::future::{join_all, maybe_done};
+use futures::stream::FuturesUnordered;
 use support::tasks;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use super::program::{Agent, Switch};
+use super::program::{Agent, PATIENCE_MAX, Switch};
 use super::sighting::{Record, Sighting};
 use crate::{POLL_INTERVAL, PROGRAM_TIMEOUT};
 
-/// How long one action of an agent may take if another fence follows.
+/// How long a fence may take before the next one is tried beside it.
 const NEXT_FENCE_AFTER: Duration = Duration::from_secs(10);
 
-/// How long all outlets stay off, so that the machine cannot bridge the gap.
+/// How long the power stays off, so that the machine cannot bridge the gap.
 const OFF_FOR: Duration = Duration::from_secs(2);
 
 /// What the cluster knows about a host, as of each call.
@@ -48,13 +50,21 @@ pub(super) struct Checked {
     pub(super) failures: Vec<String>,
     /// What is not proved about the fences that work.
     pub(super) doubts: Vec<String>,
+    /// For each agent, how long its check has taken.
+    pub(super) times: Vec<Duration>,
 }
 
 impl<'a> Host<'a> {
     /// Checks each fence. `strangers` are the agents of all other hosts.
     pub(super) async fn check(&self, strangers: &[&Agent]) -> Checked {
-        let results = join_all(self.agents.iter().map(|agent| self.check_agent(agent, strangers))).await;
-        let mut checked = Checked::default();
+        let timed = async |agent| {
+            let began = Instant::now();
+            (self.check_agent(agent, strangers).await, began.elapsed())
+        };
+        let (results, times): (Vec<_>, _) = join_all(self.agents.iter().map(timed)).await.into_iter().unzip();
+        // The fence then need not ask for them.
+        join_all(self.agents.iter().map(Agent::metadata)).await;
+        let mut checked = Checked { times, ..Checked::default() };
         let mut rest = Vec::from_iter(self.agents);
         while let Some(fence) = self.take_fence(&mut rest).await {
             let results = Vec::from_iter(fence.iter().map(|agent| &results[agent.position]));
@@ -124,15 +134,22 @@ impl<'a> Host<'a> {
         }
     }
 
-    /// Tries the fences in order, until one has succeeded.
+    /// Tries the fences in order, until one has succeeded. A slow one is not ended, because it may be about
+    /// to succeed.
     pub(super) async fn fence(&self) -> Result<()> {
         let mut failures = Vec::new();
         let mut rest = Vec::from_iter(self.agents);
-        while let Some(fence) = self.take_fence(&mut rest).await {
-            let limit = if rest.is_empty() { Duration::MAX } else { NEXT_FENCE_AFTER };
-            match self.carry_out(&fence, limit).await {
-                Ok(()) => return Ok(()),
-                Err(error) => failures.push(format!("{error:#}")),
+        let mut running = FuturesUnordered::new();
+        loop {
+            if let Some(fence) = self.take_fence(&mut rest).await {
+                running.push(async move { self.carry_out(&fence).await });
+            }
+            let patience = if rest.is_empty() { Duration::MAX } else { NEXT_FENCE_AFTER };
+            match timeout(patience, running.next()).await {
+                Ok(Some(Ok(()))) => return Ok(()),
+                Ok(Some(Err(error))) => failures.push(format!("{error:#}")),
+                Ok(None) => break,
+                Err(_) => {}
             }
         }
         ensure!(!failures.is_empty(), "it has no fence agent");
@@ -150,7 +167,9 @@ impl<'a> Host<'a> {
         Some(rest.extract_if(.., |_| switches.next() == Some(switch)).collect())
     }
 
-    async fn carry_out(&self, fence: &[&Agent], limit: Duration) -> Result<()> {
+    async fn carry_out(&self, fence: &[&Agent]) -> Result<()> {
+        // The caller limits the time.
+        let limit = Duration::MAX;
         // Nothing is switched if a part of the fence is known to fail.
         all(fence.iter().map(|agent| self.require_true_target(agent, fence.len() > 1, limit))).await?;
         match fence {
@@ -159,7 +178,9 @@ impl<'a> Host<'a> {
             }
             // A program of the administrator's may keep a machine from writing in any way.
             [agent] if !agent.has_off().await => agent.run("reboot", limit).await.map(drop),
-            [agent] => self.require_silence(fence, agent.run("reboot", limit)).await,
+            [agent] if !agent.can_split_reboot().await => {
+                self.require_silence(fence, agent.run("reboot", limit)).await
+            }
             outlets => {
                 let off = all(outlets.iter().map(|outlet| switch_off(outlet, limit)));
                 let result = self.require_silence(fence, off).await;
@@ -254,8 +275,8 @@ async fn switch_off(outlet: &Agent, limit: Duration) -> Result<()> {
 
 async fn switch_on(outlets: Vec<Agent>) {
     sleep(OFF_FOR).await;
-    if let Err(error) = all(outlets.iter().map(|outlet| outlet.run("on", PROGRAM_TIMEOUT))).await {
-        warn!(error = format!("{error:#}"), "cannot switch an outlet on after a fence; switch it on by hand");
+    if let Err(error) = all(outlets.iter().map(|outlet| outlet.run("on", PATIENCE_MAX))).await {
+        warn!(error = format!("{error:#}"), "cannot switch the power on after a fence; switch it on by hand");
     }
 }
 

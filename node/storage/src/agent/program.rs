@@ -27,6 +27,16 @@ const OUTLETS: &str =
 /// The agents that remove a key of a SCSI reservation.
 const RESERVATIONS: &str = "mpath scsi";
 
+/// The agents that need `reboot`. `fence_gce` would shut the machine down gracefully for `off`, `fence_sbd`
+/// cannot switch it on again, and `fence_virt` and `fence_xvm` would lose a transient domain.
+const ONLY_REBOOT: [&str; 4] = ["gce", "sbd", "virt", "xvm"];
+
+/// With this option, whatever its value, an agent takes a machine that it cannot find for one that is off.
+const UNSAFE_OPTION: &str = "missing_as_off";
+
+/// The longest time that one action may take. The agent for Azure allows 150 s.
+pub(super) const PATIENCE_MAX: Duration = Duration::from_mins(3);
+
 /// The options with which agents name what they switch.
 const TARGETS: [&str; 6] = ["ip", "ipaddr", "key", "nodename", "plug", "port"];
 
@@ -38,6 +48,8 @@ pub(super) struct Agent {
     /// The names and values, as they are written.
     pub(super) options: Vec<(String, String)>,
     pub(super) metadata: OnceCell<Option<Metadata>>,
+    /// How long the action `status` has taken in the last check.
+    pub(super) status_time: Duration,
 }
 
 /// What an agent says about itself.
@@ -49,6 +61,17 @@ pub(super) struct Metadata {
     /// Whether it lists the action `off`, as the agents of ClusterLabs do. Those return from it only when
     /// their device says that it is off.
     pub(super) has_off: bool,
+    /// The default of its option `power_timeout`, if it has that.
+    power_timeout: Option<u32>,
+    /// The default of its option `power_wait`.
+    power_wait: Option<u32>,
+}
+
+/// The default of a parameter in an agent's metadata.
+fn default_of(metadata: &str, name: &str) -> Option<u32> {
+    let (_, rest) = metadata.split_once(&format!("<parameter name=\"{name}\""))?;
+    let (_, value) = rest.split_once("</parameter>")?.0.split_once("default=\"")?;
+    value.split_once('"')?.0.parse().ok()
 }
 
 /// What an agent switches. A machine can have several of each kind but the first, and goes on writing until
@@ -109,13 +132,55 @@ impl Agent {
         }
     }
 
+    /// With `method=cycle`, a controller's agent returns before the power is off, and the plugs of a list are
+    /// cycled one after the other.
+    fn must_not_cycle(&self) -> bool {
+        self.needs_power() || self.option("plug").is_some_and(|it| it.contains(','))
+    }
+
+    /// Whether `off` and a later `on` do what `reboot` does, so that clients need not wait for the second.
+    pub(super) async fn can_split_reboot(&self) -> bool {
+        let cycles = self.option("method") == Some("cycle") && !self.must_not_cycle();
+        !cycles
+            && self.standard_name().is_none_or(|name| !ONLY_REBOOT.contains(&name))
+            && self.has_off().await
+    }
+
+    /// The seconds of an option, or else its default.
+    fn seconds(&self, name: &str, default: Option<u32>) -> Option<u32> {
+        let given = self.option(name).or_else(|| self.option(&name.replace('_', "-")));
+        given.and_then(|value| value.trim_matches('"').parse().ok()).or(default)
+    }
+
+    /// How long `off` takes if the device obeys at once: it asks, switches, waits, and asks again.
+    pub(super) fn expected_time(&self) -> Duration {
+        let default = self.metadata.get().copied().flatten().and_then(|it| it.power_wait);
+        let waits = [self.seconds("delay", None), self.seconds("power_wait", default)];
+        3 * self.status_time + Duration::from_secs(waits.into_iter().flatten().map(u64::from).sum())
+    }
+
+    /// How long the agent may take by its own limits. Zero if it declares none. Its `power_timeout` counts
+    /// the polls of the status, which are a second apart, and 0 means no limit.
+    pub(super) fn patience(&self) -> Duration {
+        let Some(default) = self.metadata.get().copied().flatten().and_then(|it| it.power_timeout) else {
+            return Duration::ZERO;
+        };
+        match self.seconds("power_timeout", Some(default)).filter(|polls| *polls != 0) {
+            Some(polls) => {
+                let polling = (self.status_time + Duration::from_secs(1)).saturating_mul(polls);
+                self.expected_time().saturating_add(polling).min(PATIENCE_MAX)
+            }
+            None => PATIENCE_MAX,
+        }
+    }
+
     /// The standard input for an action.
     pub(super) fn input(&self, action: &str) -> String {
-        // With `method=cycle`, a controller's agent returns before the power is off, and the plugs of a list
-        // are cycled one after the other.
-        let must_not_cycle = self.needs_power() || self.option("plug").is_some_and(|it| it.contains(','));
+        let must_not_cycle = self.must_not_cycle();
         let line = |(name, value): &(String, String)| {
-            if must_not_cycle && name.eq_ignore_ascii_case("method") {
+            if name.replace('-', "_").eq_ignore_ascii_case(UNSAFE_OPTION) {
+                String::new()
+            } else if must_not_cycle && name.eq_ignore_ascii_case("method") {
                 "method=onoff\n".to_owned()
             } else if self.standard_name().is_some() {
                 format!("{}={value}\n", name.to_ascii_lowercase())
@@ -154,6 +219,8 @@ impl Agent {
             Some(Metadata {
                 is_of_storage: text.contains("automatic=\"1\""),
                 has_off: text.contains("<action name=\"off\""),
+                power_timeout: default_of(&text, "power_timeout"),
+                power_wait: default_of(&text, "power_wait"),
             })
         };
         *self.metadata.get_or_init(ask).await

@@ -130,6 +130,7 @@ impl Parts {
             emptied_for: service.map(|service| service.emptied_for()),
             proofs: [self.smbd.survey.proofs(), self.raft.health.proofs()].concat(),
             storage_moves: own.storage_moves,
+            failover_ms: self.storage.failover_time().map(|time| Millis::from(time).0),
             standby_shares: self.storage.standby_shares(),
             smb_address: own.smb_address.map(|address| address.to_string()).unwrap_or_default(),
             reaches: own.reaches.clone(),

@@ -75,6 +75,16 @@ impl Bench {
         self.is_connected.store(false, Ordering::Relaxed);
     }
 
+    /// Waits until `a` and `b` are on again, which a fence does not wait for.
+    async fn until_on(&self) {
+        let switched_on = async {
+            while self.log().last().is_none_or(|states| states != "on on") {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        timeout(Duration::from_mins(1), switched_on).await.unwrap();
+    }
+
     /// The states of `a` and `b` after each switching.
     fn log(&self) -> Vec<String> {
         self.read("log").lines().map(str::to_owned).collect()
@@ -91,7 +101,8 @@ async fn a_target_that_is_off_while_its_host_runs_is_skipped_and_left_off() {
     bench.cut_off();
     assert!(bench.fence("fence_ipmilan:other").await.unwrap_err().contains("is off while"));
     bench.fence("fence_ipmilan:other fence_apc:a").await.unwrap();
-    assert_eq!(bench.log(), ["off on", "on on"]);
+    assert_eq!(bench.log(), ["off on"], "clients do not wait for the power");
+    bench.until_on().await;
     assert_eq!(bench.read("other"), "off");
 }
 
@@ -114,7 +125,7 @@ async fn an_agent_without_a_status_fences_nothing() {
     let bench = Bench::new(&["a"]);
     bench.cut_off();
     bench.fence("fence_heuristics_ping:other fence_ipmilan:a").await.unwrap();
-    assert_eq!(bench.log(), ["off on", "on on"]);
+    assert_eq!(bench.log(), ["off on"]);
 }
 
 #[tokio::test]
@@ -130,6 +141,7 @@ async fn a_host_may_be_off_at_the_storage_until_it_has_attached() {
 async fn a_fence_that_the_heartbeats_survive_fails_and_is_not_tried_again() {
     let bench = Bench::new(&["a"]);
     bench.fence("fence_ipmilan:a").await.unwrap();
+    bench.until_on().await;
     for _ in 0..2 {
         assert!(bench.fence("fence_ipmilan:b").await.unwrap_err().contains("went on running"));
         assert!(bench.check("fence_ipmilan:b").await.working.is_empty());
@@ -155,12 +167,7 @@ async fn all_power_supplies_are_off_at_once_and_on_again_afterwards() {
         bench.cut_off();
         bench.fence(fences).await.unwrap();
         assert_eq!([bench.read("a"), bench.read("b")], ["off", "off"], "{fences}");
-        let switched_on = async {
-            while [bench.read("a"), bench.read("b")] != ["on", "on"] {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
-        timeout(Duration::from_mins(1), switched_on).await.unwrap();
+        bench.until_on().await;
     };
     let files = ["fence_apc:a fence_wti:b", "fence_apc:a fence_ilo4:other fence_new:b", "mine:a mine:b"];
     join_all(files.map(fence)).await;
@@ -205,5 +212,48 @@ fn no_power_is_cycled_where_the_agent_would_not_wait_for_it_to_be_off() {
     ] {
         let input = Fences::parse(file.as_bytes()).unwrap().agents[0].input("reboot");
         assert!(input.ends_with(&format!("method={method}\naction=reboot\n")), "{input}");
+    }
+}
+
+#[tokio::test]
+async fn an_agent_whose_off_is_no_power_cut_reboots() {
+    let bench = Bench::new(&["a"]);
+    bench.cut_off();
+    bench.fence("fence_gce:a").await.unwrap();
+    assert_eq!(bench.log(), ["off on", "on on"]);
+}
+
+#[test]
+fn a_machine_that_the_agent_cannot_find_never_counts_as_off() {
+    let agents = Fences::parse(b"agent=fence_virsh\nplug=a\nMissing-As-Off=0").unwrap().agents;
+    assert_eq!(agents[0].input("off"), "plug=a\naction=off\n");
+}
+
+/// The devices are mocks that speak each protocol on loopback.
+#[tokio::test]
+#[ignore = "needs the package fence-agents"]
+async fn the_real_agents_switch_off_before_they_return_and_declare_their_time() {
+    use tokio::io::{AsyncBufReadExt, BufReader};
+
+    for (agent, options, patience_s) in [
+        ("redfish", "ssl_insecure=1\nsystems_uri=/system", 20),
+        ("pve", "ssl_insecure=1\nplug=100\npve_node=n\npower_timeout=50", 50),
+        ("vmware_rest", "ssl_insecure=1\nplug=v", 21),
+    ] {
+        let bench = Bench::new(&["a"]);
+        let mut mock = tokio::process::Command::new("python3");
+        mock.arg("src/agent/host/mock_devices.py").arg(bench.dir.path()).kill_on_drop(true);
+        let mut mock = mock.stdout(std::process::Stdio::piped()).spawn().unwrap();
+        let port = BufReader::new(mock.stdout.take().unwrap()).lines().next_line().await.unwrap().unwrap();
+        let file =
+            format!("agent=fence_{agent}\nip=127.0.0.1\nipport={port}\nusername=u\npassword=p\n{options}");
+        let agents = Fences::parse(file.as_bytes()).unwrap().agents;
+        let checked = bench.host(&agents).check(&[]).await;
+        assert!(checked.working.len() == 1 && checked.doubts.is_empty(), "{agent}: {checked:?}");
+        assert_eq!(agents[0].patience().as_secs(), patience_s, "{agent}");
+
+        bench.host(&agents).fence().await.unwrap();
+        assert_eq!(bench.log(), ["off on"], "{agent}");
+        bench.until_on().await;
     }
 }
