@@ -22,6 +22,8 @@ use parking_lot::Mutex;
 use proto::pb::ops::v1::Finding;
 use statedb::{NodeId, StorageClient, StorageState};
 use support::health_warning::Topic;
+use support::program::run;
+use tokio::process::Command;
 use tokio::time::sleep;
 
 use self::file::Fences;
@@ -29,7 +31,7 @@ use self::host::{Checked, Host, Signs};
 use self::program::Agent;
 use crate::config::Recognised;
 use crate::context::SmbServer;
-use crate::driver::{Driver, OtherHost, OtherHosts};
+use crate::driver::{Driver, OtherHost, OtherHosts, OwnFence};
 use crate::mounts::OwnMounts;
 use crate::objections::machine_of;
 use crate::{POLL_INTERVAL, PROGRAM_TIMEOUT, host_name};
@@ -88,6 +90,16 @@ impl Driver for Agents {
 
     fn hits_whole_machine(&self) -> bool {
         true
+    }
+
+    async fn own_fence(&self) -> Option<OwnFence> {
+        let agents = self.of(&host_name()).ok().filter(|fences| !fences.agents.is_empty())?.agents;
+        if join_all(agents.iter().map(Agent::is_of_storage)).await.into_iter().all(|it| it) {
+            return Some(OwnFence::Storage);
+        }
+        // Only a clear answer makes the machine count as physical.
+        let found = run(Command::new("systemd-detect-virt").arg("--vm"), "", PROGRAM_TIMEOUT).await;
+        Some(OwnFence::Power { is_virtual: !found.is_ok_and(|output| output.stdout.trim_ascii() == b"none") })
     }
 
     async fn reboots_this_machine(&self) -> bool {

@@ -19,8 +19,8 @@ pub use self::volume::VolumeConfig;
 /// The upper limit for `fence_timeout_ms` and `fence_after_ms`. Few clients would wait longer.
 pub(crate) const FENCE_TIMEOUT_MAX_MS: u64 = 120_000;
 
-/// The default delay between declaring a node down and fencing it. Together with the default cluster timeout,
-/// a machine is fenced after 15 s of silence.
+/// The delay between declaring a node down and fencing it, if that could save something. Together with the
+/// default cluster timeout, such a machine is fenced after 15 s of silence.
 const GRACE: Duration = Duration::from_secs(12);
 
 /// If the cluster timeout (`node_down_after`) is shorter than this, as in the profile `fast`, then by default
@@ -43,7 +43,7 @@ pub struct StorageConfig {
     /// `holdfast init` writes the list. Without it, a hook or a cluster manager has to move DRBD.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<VolumeConfig>,
-    /// The administrator's statement that only Samba uses its mounts of CephFS, or its proxy. Nothing else
+    /// The administrator's statement that only Samba uses its mounts, or its proxy of CephFS. Nothing else
     /// can show that, because a program may begin to write while its machine is cut off.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dedicated: bool,
@@ -162,12 +162,13 @@ impl StorageConfig {
         matches!(self.kind, StorageKind::Cephfs | StorageKind::Glusterfs) || !self.mounts.is_empty()
     }
 
-    /// See [`statedb::FenceTerms::grace`].
-    pub(crate) fn grace(&self, node_down_after: Duration) -> Duration {
+    /// See [`statedb::FenceTerms::grace`]. `could_save` says whether a node that returns in time would keep
+    /// something that the fence destroys.
+    pub(crate) fn grace(&self, node_down_after: Duration, could_save: bool) -> Duration {
         match self.fence_after_ms {
             Some(ms) => Duration::from_millis(ms).saturating_sub(node_down_after),
-            None if node_down_after < TIMEOUT_WITH_GRACE_MIN => Duration::ZERO,
-            None => GRACE,
+            None if could_save && node_down_after >= TIMEOUT_WITH_GRACE_MIN => GRACE,
+            None => Duration::ZERO,
         }
     }
 
@@ -431,15 +432,16 @@ mod tests {
     }
 
     #[test]
-    fn the_fence_waits_longer_than_the_timeout_except_in_the_fast_profile() {
-        for (line, timeout_ms, grace_ms) in [
-            ("", 3000, 12_000),
-            ("", 600, 0),
-            ("fence_after_ms = 5000", 600, 4400),
-            ("fence_after_ms = 0", 3000, 0),
+    fn by_default_the_fence_waits_only_if_that_could_save_something() {
+        for (line, timeout_ms, could_save, grace_ms) in [
+            ("", 3000, true, 12_000),
+            ("", 3000, false, 0),
+            ("", 600, true, 0),
+            ("fence_after_ms = 5000", 600, false, 4400),
+            ("fence_after_ms = 0", 3000, true, 0),
         ] {
             let config: StorageConfig = toml::from_str(&format!("kind = 'cephfs'\n{line}")).unwrap();
-            assert_eq!(config.grace(Duration::from_millis(timeout_ms)).as_millis(), grace_ms, "{line}");
+            assert_eq!(config.grace(Duration::from_millis(timeout_ms), could_save).as_millis(), grace_ms);
         }
     }
 

@@ -27,6 +27,16 @@ pub(crate) struct OtherHost {
     pub(crate) has_watchdog: bool,
 }
 
+/// What the agents of this machine would switch off.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum OwnFence {
+    /// Only its access to the storage.
+    Storage,
+    Power {
+        is_virtual: bool,
+    },
+}
+
 /// Fences other nodes from one kind of storage, and brings this node back after it was fenced itself.
 ///
 /// Every method must be idempotent, and may be cancelled at any point.
@@ -68,6 +78,11 @@ pub(crate) trait Driver: Debug + Send + Sync {
 
     /// The device of the watchdog with which this machine is to fence itself.
     fn own_watchdog(&self) -> Option<PathBuf> {
+        None
+    }
+
+    /// `None` if this machine has no agent, or if that is not known.
+    async fn own_fence(&self) -> Option<OwnFence> {
         None
     }
 

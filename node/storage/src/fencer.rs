@@ -16,7 +16,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 use tracing::field::display;
 use tracing::{error, info, warn};
 
-use crate::config::FENCE_TIMEOUT_MAX_MS;
+use crate::config::{FENCE_TIMEOUT_MAX_MS, StorageConfig};
 use crate::objections::Objections;
 use crate::{POLL_INTERVAL, RETRY_INTERVAL};
 
@@ -54,6 +54,9 @@ pub struct Fencer<D> {
     /// Asks a node whether it objects to being fenced. This is `None` if the fence only waits for timeouts,
     /// because such a fence cannot harm a machine.
     pub objections: Option<Objections>,
+    /// Set if a fence may reset a machine. One that is late after an outage of the whole network then gets
+    /// the longest default wait of these settings.
+    pub spares_after_outage: Option<StorageConfig>,
     /// How long a fence is retried, from `[storage] fence_timeout_ms`.
     pub timeout: Duration,
 }
@@ -100,7 +103,8 @@ impl<D: Fence> Fencer<D> {
             let is_releasing = client.state == StorageState::Due && replica.is_reachable(node) && !was_ended;
             let has_new_state = state != client.state;
             state = client.state;
-            if has_new_state || is_releasing || !replica.has_quorum() {
+            let is_spared = client.is_only_ordered && self.may_be_late(node);
+            if has_new_state || is_releasing || is_spared || !replica.has_quorum() {
                 timeout_began_at = Instant::now();
             }
             if client.fencer.is_none_or(|fencer| replica.is_reachable(fencer)) {
@@ -112,7 +116,7 @@ impl<D: Fence> Fencer<D> {
                 // that node has been unreachable for `node_down_after`. By then that node has noticed that it
                 // has no quorum, and has cancelled its attempt.
                 Some(_) => fencer_heard_at.elapsed() >= replica.timeouts().now().node_down_after(),
-                None => state == StorageState::Fencing,
+                None => state == StorageState::Fencing && !is_spared,
             };
             let patience =
                 self.driver.as_ref().filter(|_| client.fencer.is_some()).map(|it| it.patience(node));
@@ -135,6 +139,15 @@ impl<D: Fence> Fencer<D> {
                 _ => drop(timeout(POLL_INTERVAL, self.changed(node, Some(&client))).await),
             }
         }
+    }
+
+    /// Whether `node` has been silent since the whole cluster was without a quorum a short time ago. The
+    /// port of its switch may just be the last one to return.
+    fn may_be_late(&self, node: NodeId) -> bool {
+        let Some(config) = &self.spares_after_outage else { return false };
+        let (timeouts, since) = (self.replica.timeouts().now(), self.replica.time_since_outage());
+        since < config.grace(timeouts.node_down_after(), true)
+            && !self.replica.peers().has_heard(node, since + timeouts.return_within())
     }
 
     pub(crate) fn fence_timeout(&self, state: StorageState) -> Duration {

@@ -60,7 +60,7 @@ use self::bystanders::Bystanders;
 use self::ceph::Ceph;
 use self::config::{Recognised, StorageConfig, StorageKind};
 use self::context::Context;
-use self::driver::{AnyDriver, Driver};
+use self::driver::{AnyDriver, Driver, OwnFence};
 use self::fencer::Fencer;
 use self::gluster::Gluster;
 use self::mounts::OwnMounts;
@@ -105,6 +105,7 @@ pub struct Storage {
     /// shares have been checked for the first time.
     shares: Mutex<Option<Vec<Recognised>>>,
     bystanders: Mutex<Bystanders>,
+    own_fence: Mutex<Option<OwnFence>>,
     /// The `StorageClient::changed_at` value of the last fence from which this sidecar has recovered. The
     /// sidecar remembers the value so that it cleans up only once after each fence.
     lifted_fence: AtomicU64,
@@ -143,12 +144,16 @@ impl Storage {
             .as_ref()
             .filter(|driver| !driver.only_waits())
             .map(|driver| Objections::new(driver.hits_whole_machine()));
+        let may_reset = driver.as_ref().is_some_and(|driver| driver.hits_whole_machine());
+        let spares_after_outage =
+            config.clone().filter(|config| may_reset && config.fence_after_ms.is_none());
         Self {
             watchdog: Watchdog::find(driver.as_ref().and_then(|driver| driver.own_watchdog()), memory_dir),
             fencer: Fencer {
                 replica: context.replica.clone(),
                 driver: driver.map(AnyDriver),
                 objections,
+                spares_after_outage,
                 timeout: Duration::from_millis(config.as_ref().map_or(0, |config| config.fence_timeout_ms)),
             },
             config,
@@ -156,6 +161,7 @@ impl Storage {
             volumes,
             shares: Mutex::default(),
             bystanders: Mutex::default(),
+            own_fence: Mutex::default(),
             lifted_fence: AtomicU64::default(),
             is_stopped: AtomicBool::default(),
             is_leaving_for_good: AtomicBool::default(),

@@ -9,9 +9,9 @@ use support::program::stdout_of;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
-use crate::config::StorageConfig;
+use crate::config::{StorageConfig, StorageKind};
 use crate::context::Context;
-use crate::driver::Driver;
+use crate::driver::{Driver, OwnFence};
 use crate::fencer::WATCHDOG_MARGIN;
 use crate::mounts::is_in_a_unit;
 use crate::watchdog::{self, Watchdog};
@@ -20,15 +20,29 @@ use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, RETRY_INTERVAL, Storage, host_name};
 /// How often this node's fence terms are compared with those in the replicated state.
 const INTERVAL: Duration = Duration::from_millis(500);
 
+/// How often this node reads its own options file.
+const OWN_FENCE_INTERVAL: Duration = Duration::from_mins(1);
+
 impl Storage {
     /// Keeps this node's [`FenceTerms`] up to date in the replicated state. Runs forever, unless the storage
     /// needs no fence.
     pub(crate) async fn follow_terms(&self) {
         let mut ids = self.context.storage_ids.subscribe();
-        while self.driver().is_some() {
-            self.record_terms().await;
-            let _ = timeout(INTERVAL, ids.changed()).await;
-        }
+        let Some(driver) = self.driver() else { return };
+        let follow_own_fence = async {
+            loop {
+                let found = driver.own_fence().await;
+                *self.own_fence.lock() = found;
+                sleep(OWN_FENCE_INTERVAL).await;
+            }
+        };
+        let record = async {
+            loop {
+                self.record_terms().await;
+                let _ = timeout(INTERVAL, ids.changed()).await;
+            }
+        };
+        tokio::join!(follow_own_fence, record);
     }
 
     pub(crate) async fn record_terms(&self) {
@@ -67,7 +81,7 @@ impl Storage {
         let is_stopped = self.is_stopped.load(Ordering::Relaxed)
             && !self.fence_hits_whole_machine()
             && self.volumes.is_none();
-        let is_delayed = self.has_buffers() || (self.volumes.is_some() && config.fence_after_ms.is_some());
+        let is_delayed = self.has_buffers() || self.volumes.is_some();
         let grace = if is_delayed && !is_stopped { self.grace(config, recorded) } else { Duration::ZERO };
         // `is_identified` says whether all storage sessions of `smbd` are known, and is computed from the
         // sessions that `smbd` reports. A restarted sidecar has received no such reports yet, so it keeps the
@@ -100,15 +114,27 @@ impl Storage {
             (Some(_), None) => Duration::from_millis(recorded.grace.0),
             _ => Duration::ZERO,
         };
-        config.grace(node_down_after).max(of_bystanders)
+        config.grace(node_down_after, self.could_wait_save_something(config)).max(of_bystanders)
+    }
+
+    /// Samba's own buffers hold nothing that was promised, so only other programs and the machine count.
+    fn could_wait_save_something(&self, config: &StorageConfig) -> bool {
+        if let Some(volumes) = &self.volumes {
+            return volumes.has_other_users();
+        }
+        match (config.kind, *self.own_fence.lock()) {
+            (StorageKind::Cephfs, _) => self.has_bystanders() != Some(false),
+            (StorageKind::FenceAgent, Some(OwnFence::Storage)) => !config.dedicated,
+            // A virtual machine may only be paused.
+            (StorageKind::FenceAgent, Some(OwnFence::Power { is_virtual })) => is_virtual,
+            // The fence of GlusterFS is itself a wait, in which a node has to end its writes.
+            _ => true,
+        }
     }
 
     /// Whether this node may have buffered writes that outlive `smbd`, and that a fence would discard. Also
     /// returns true while the answer is not yet known.
     pub(crate) fn has_buffers(&self) -> bool {
-        if let Some(volumes) = &self.volumes {
-            return volumes.has_other_users();
-        }
         self.fence_hits_whole_machine()
             || !self.mounts.points.is_empty()
             || self.shares.lock().as_ref().is_none_or(|shares| {

@@ -36,7 +36,7 @@ pub(super) fn configure(dir: PathBuf, node: usize, smbd: &Smbd) -> Result<String
         fs::write(&file, text).map_err(prepare(&file))?;
         set_mode(&file, mode)?;
     }
-    Ok(format!("kind = 'fence-agent'\nagents_dir = {dir:?}"))
+    Ok(format!("kind = 'fence-agent'\ndedicated = true\nagents_dir = {dir:?}"))
 }
 
 /// A command that runs `program` with the host name by which the others fence `node`. It needs root.

@@ -75,7 +75,7 @@ impl FaithfulClient {
 }
 
 /// Returns a release that runs `holdfast` with `command` as a prefix.
-fn started_by(command: &str, dir: &Path) -> Release {
+pub(crate) fn started_by(command: &str, dir: &Path) -> Release {
     let program = dir.join("holdfast");
     write_program(&program, &format!("exec {command} {PROGRAM} \"$@\""));
     Release::Build(program)

@@ -6,6 +6,7 @@ use harness::benchmark::TenFiles;
 use harness::machines::Machine;
 use tempfile::TempDir;
 
+use crate::moved_addresses::started_by;
 use crate::prelude::*;
 use crate::real_storage::Logged;
 
@@ -35,6 +36,11 @@ struct Site {
 impl Site {
     /// In `fences`, `DIR` and `HOST` stand for the directory of the devices and for the host name.
     async fn start(fences: &str) -> Self {
+        Self::start_on("kvm", fences).await
+    }
+
+    /// `hypervisor` is what `systemd-detect-virt` prints on the machines.
+    async fn start_on(hypervisor: &str, fences: &str) -> Self {
         let machines = Vec::from_iter((0..3).map(|_| Arc::new(Machine::separate())));
         let dir = tempfile::tempdir().unwrap();
         write_program(&dir.path().join("ipmitool"), IPMITOOL);
@@ -50,7 +56,9 @@ impl Site {
         }
         let storage =
             format!("kind = 'fence-agent'\nagents_dir = {:?}\nfence_timeout_ms = 25000", dir.path());
-        let options = ClusterOptions { storage: Some(storage), ..pair().on(&machines) };
+        write_program(&dir.path().join("systemd-detect-virt"), &format!("echo {hypervisor}"));
+        let release = started_by(&format!("env PATH={:?}:\"$PATH\"", dir.path()), dir.path());
+        let options = ClusterOptions { storage: Some(storage), release, ..pair().on(&machines) };
         Self { cluster: Logged(Cluster::start(options).await.unwrap()), machines, dir }
     }
 
@@ -125,4 +133,40 @@ fn both_power_supplies_are_off_at_once_with_a_file_from_windows() {
         let state = format!("cat {:?}/$(hostname).left {0:?}/$(hostname).right", site.dir.path());
         wait::until!(site.machines[0].sh(&state) == "onon", "power for the machine");
     });
+}
+
+/// Cuts the serving node off for 6 s longer than the cluster's timeout, and returns what has been switched.
+/// With `outage`, that time follows an outage of the whole network, and the wait for late nodes.
+async fn switched_after_silence(hypervisor: &str, outage: bool) -> String {
+    let mut site = Site::start_on(hypervisor, &controller("HOST.bmc")).await;
+    site.cluster.0.wait_for_protection(1).await.unwrap();
+    let is_known = |status: &StatusResponse| {
+        let time = status.nodes[1].report.as_ref().and_then(|report| report.failover_ms);
+        time.is_some_and(|ms| (ms < 15_000) == (hypervisor == "none"))
+    };
+    site.cluster.0.wait_until("the time of the fence", 1, is_known).await.unwrap();
+    if outage {
+        site.machines.iter().for_each(|machine| machine.drop_packets(true));
+        wait::let_pass("the outage", Duration::from_secs(5)).await;
+        site.machines[1..].iter().for_each(|machine| machine.drop_packets(false));
+    }
+    site.machines[0].drop_packets(true);
+    site.cluster.0.wait_until("the declaration", 1, |status| !status.nodes[0].up).await.unwrap();
+    wait::let_pass("the rest of the silence", Duration::from_secs(6)).await;
+    fs::read_to_string(site.dir.path().join("log")).unwrap()
+}
+
+#[test(Samba, Packages(&["fence-agents"]), Networks, Long)]
+fn a_physical_machine_is_switched_off_at_once() {
+    in_network(async { assert!(switched_after_silence("none", false).await.contains(".bmc off")) });
+}
+
+#[test(Samba, Packages(&["fence-agents"]), Networks, Long)]
+fn a_virtual_machine_that_may_be_paused_is_spared() {
+    in_network(async { assert_eq!(switched_after_silence("kvm", false).await, "") });
+}
+
+#[test(Samba, Packages(&["fence-agents"]), Networks, Long)]
+fn a_physical_machine_that_is_late_after_an_outage_is_spared() {
+    in_network(async { assert_eq!(switched_after_silence("none", true).await, "") });
 }

@@ -98,6 +98,7 @@ impl Sidecar {
             replica,
             driver: Some(Machine(node)),
             objections: None,
+            spares_after_outage: None,
             timeout: Duration::from_secs(6),
         };
         tokio::spawn(reconciler.run(never()));
