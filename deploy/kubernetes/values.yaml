@@ -94,7 +94,8 @@ capabilities:
   # The sidecar has to kill and inspect smbd processes, which run under the ids of their users.
   - KILL
   - SYS_PTRACE
-  # The sidecar sends raw TCP packets (tickle ACKs) to make idle clients notice that their pod has died.
+  # With public addresses, the sidecar announces them, and sends idle clients a tickle ACK. Behind a Service,
+  # no address moves, so an idle client notices the death of a worker only by its next request or ECHO.
   - NET_RAW
   # Holdfast raises its priority, so that busy processes cannot delay the renewal of the service lease.
   - SYS_NICE

@@ -25,7 +25,6 @@ pub use self::rehearsals::ClusterResults;
 use self::rehearsals::Rehearsals;
 pub(crate) use self::rehearsals::{OwnResults, RehearsalRequest, Untried};
 pub use self::server_addresses::ServerAddresses;
-use crate::HELD_MAX;
 use crate::clusterd_link::Clusterd;
 use crate::history::History;
 use crate::hooks::Hooks;
@@ -33,9 +32,12 @@ use crate::reporting::degraded::Degraded;
 use crate::reporting::problems::Problems;
 use crate::reporting::timer_kills::TimerKills;
 
-/// A request from `smbd` counts as hung after this time. The sidecar also never deliberately makes a client
-/// wait longer than this.
-const REQUEST_HANGS_AFTER: Duration = Duration::from_secs(30);
+/// How long the sidecar may delay a client's request during a failover. A Mac waits 45 s for a response, and
+/// unmounts its volume if a tree connect fails, so holding is safer than refusing.
+pub(crate) const HELD_IN_FAILOVER_MAX: Duration = Duration::from_secs(40);
+
+/// A request from `smbd` counts as hung after this time.
+const REQUEST_HANGS_AFTER: Duration = Duration::from_secs(45);
 
 /// Once a client has waited for this long, the timeouts of disconnected opens are paused.
 const CLIENT_WAITS_AFTER: Duration = Duration::from_secs(1);
@@ -138,14 +140,6 @@ impl Context {
             crashes: watch::Sender::default(),
             clusterd: None,
         }
-    }
-
-    /// How long the sidecar may delay a client's request during a failover. This is [`HELD_MAX`], plus the
-    /// grace period that a dead node gets before it is fenced.
-    pub(crate) fn held_max(&self) -> Duration {
-        let grace =
-            self.replica.read(|state| state.nodes().map(|(node, _)| state.fence_terms(node).grace).max());
-        (HELD_MAX + Duration::from_millis(grace.unwrap_or_default().0)).min(REQUEST_HANGS_AFTER)
     }
 
     /// A message for the operator if a request of `smbd` hangs.

@@ -19,12 +19,11 @@
 //! clients can be moved with `holdfast addresses rebalance`. While a share on incoherent storage is in use,
 //! the addresses gather at its serving node instead.
 //!
-//! The sidecar gives each address a short lifetime in the kernel, and renews that lifetime only while the
-//! node's service lease is valid. The address therefore expires on a node that is partitioned or has lost its
-//! sidecar. This takes a few seconds, during which both the old and the new node may have the address. The
-//! overlap is safe: the old node's `smbd` has self-fenced, and the new node keeps announcing the address
-//! until after the overlap has ended. If another machine still has the address after that, an administrator
-//! must remove it there.
+//! The sidecar gives each address a short lifetime in the kernel, so it expires on a node that has lost its
+//! sidecar. While `smbd` waits for its lease, the node keeps its IPv4 addresses, so that its kernel goes on
+//! acknowledging the clients' segments. It drops one as soon as another machine answers for it. The overlap
+//! is safe: the old node's `smbd` is silent, and the new node announces the address until the old one must
+//! have given up. A permanent copy of another node's address is removed.
 
 mod announce;
 pub mod config;
@@ -104,6 +103,9 @@ pub enum Turn {
 /// How often this node probes for duplicates of its addresses.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The same while `smbd` waits for its lease, because another node may take its addresses.
+const PAUSED_PROBE_INTERVAL: Duration = Duration::from_millis(250);
+
 /// The interval at which this node looks for an address that has no clients and could be handed over. The
 /// address goes to its preferred node, or to a node with fewer addresses. Each attempt may have to read all
 /// TCP connections.
@@ -144,6 +146,8 @@ struct Machine {
     /// the failure and the error.
     failed: BTreeMap<IpAddr, Failure>,
     checked_at: Option<Instant>,
+    /// The SMB services that were up at the last update.
+    services: Vec<Owner>,
     /// The address list at the time of the last check. This node acquires only addresses from this list.
     checked: Arc<[PublicAddressConfig]>,
     /// The addresses for which this machine has no suitable interface, each with the reason.
@@ -167,6 +171,8 @@ struct Held {
     /// When the address was first added. `None` if that never succeeded.
     added_at: Option<Instant>,
     extended_at: Option<Instant>,
+    /// When the address was added, or another node last came up. That node may have had the address at boot.
+    announced_since: Option<Instant>,
     /// The interface to which the address was last added. It is remembered so that the address can still be
     /// removed from the interface after it has been deleted from the cluster's address list.
     interface: Option<Interface>,
@@ -267,6 +273,7 @@ impl OwnAddresses {
         let is_due = machine.checked_at.is_none_or(|checked_at| checked_at.elapsed() >= EXTEND_INTERVAL);
         if is_due || machine.checked != self.list.get() {
             self.check(&mut machine);
+            self.remove_foreign(&machine).await;
         }
         if let Some(command) = self.release_of_removed(&machine).or_else(|| self.next_command(&mut machine)) {
             self.propose(command).await;
@@ -320,6 +327,28 @@ impl OwnAddresses {
         owner.filter(|_| until.is_some_and(|until| !until.left().is_zero()))
     }
 
+    /// Whether `smbd` waits for a lease that has expired, and has not been declared down as far as it knows.
+    fn is_paused(&self) -> bool {
+        let owner = *self.lease.owner().borrow();
+        self.lease.has_expired()
+            && self.lease.may_have_waiting_processes()
+            && owner.is_some_and(|owner| self.replica.read(|state| state.is_up(owner)))
+    }
+
+    /// Removes the permanent addresses of this machine that the cluster has given to another node. They
+    /// would attract clients that this node has to refuse.
+    async fn remove_foreign(&self, machine: &Machine) {
+        for entry in machine.checked.iter().filter(|entry| machine.foreign.contains_key(&entry.address)) {
+            let owner = self.replica.read(|state| owner_of(state, &entry.address));
+            if owner.is_some_and(|owner| owner.node != self.replica.id())
+                && let Ok(interface) = Interface::of(entry, &machine.checked)
+                && let Err(error) = interface.remove_permanent().await
+            {
+                debug!(address = %entry.address, %error, "failed to remove another node's public address");
+            }
+        }
+    }
+
     async fn propose(&self, command: Command) {
         let applied = async {
             let (log_id, _) = self.replica.propose(command).await?;
@@ -335,7 +364,11 @@ impl OwnAddresses {
 
     /// Adds or renews this node's addresses on the interfaces, and removes the others.
     async fn update(&self, machine: &mut Machine) {
-        let Machine { held, is_withdrawn, failed, .. } = machine;
+        let Machine { held, is_withdrawn, failed, services, .. } = machine;
+        let before = std::mem::replace(services, self.replica.read(services_up));
+        if services.iter().any(|service| !before.contains(service)) {
+            held.values_mut().for_each(|held| held.announced_since = None);
+        }
         let is_drained = self.replica.read(|state| state.is_drained(self.replica.id()));
         let list = self.list.get();
         let mut wanted = if *is_withdrawn { BTreeSet::new() } else { self.own() };
@@ -348,6 +381,11 @@ impl OwnAddresses {
             held.get(address).and_then(|held| held.added_at).is_some_and(|at| at.elapsed() >= announced_for)
         };
         self.settled.send_replace(wanted.iter().copied().filter(is_settled).collect());
+        let is_paused = self.is_paused();
+        if is_paused && !*is_withdrawn {
+            let is_kept = |(address, held): &(&IpAddr, &Held)| address.is_ipv4() && held.duplicate.is_none();
+            wanted.extend(held.iter().filter(is_kept).map(|(address, _)| *address));
+        }
         Self::remove_unwanted(held, &wanted).await;
         let lifetime = self.lifetime();
         for entry in list.iter().filter(|entry| wanted.contains(&entry.address)) {
@@ -367,11 +405,14 @@ impl OwnAddresses {
                         held.added_at = None;
                     }
                     failed.remove(&address);
-                    let added_at = *held.added_at.get_or_insert_with(|| {
+                    if held.added_at.is_none() {
                         info!(%address, "acquired public address");
-                        Instant::now()
-                    });
-                    if added_at.elapsed() < announced_for {
+                        (held.added_at, held.announced_since) = (Some(Instant::now()), None);
+                    }
+                    // The last owner keeps the address while its `smbd` waits.
+                    let overlap = announced_for + self.replica.timeouts().now().lease_wait_max();
+                    if !is_paused && held.announced_since.get_or_insert_with(Instant::now).elapsed() < overlap
+                    {
                         held.not_announced = announce::announce(address, &interface).err().map(|error| {
                             format!(
                                 "this sidecar cannot announce the public address {address} ({error}), so clients may have stale ARP entries; give it the capability CAP_NET_RAW"
@@ -480,8 +521,13 @@ impl OwnAddresses {
     /// Periodically probes for duplicates of this node's IPv4 addresses.
     async fn look_for_duplicates(&self) -> Infallible {
         loop {
-            sleep(PROBE_INTERVAL).await;
-            for address in self.settled() {
+            let began = Instant::now();
+            sleep(PAUSED_PROBE_INTERVAL).await;
+            while !self.is_paused() && began.elapsed() < PROBE_INTERVAL {
+                sleep(EXTEND_INTERVAL).await;
+            }
+            let held = Vec::from_iter(self.machine.lock().await.held.keys().copied());
+            for address in if self.is_paused() { held } else { self.settled() } {
                 let IpAddr::V4(ip) = address else { continue };
                 let interface =
                     self.machine.lock().await.held.get(&address).and_then(|held| held.interface.clone());
@@ -653,6 +699,11 @@ pub async fn keep(list: Arc<[PublicAddressConfig]>, lease: Arc<ServiceLease>) ->
 /// given length.
 fn lifetime(lease: Duration) -> Duration {
     Duration::from_secs(lease.as_secs() + LIFETIME_SPARE_SECONDS)
+}
+
+fn services_up(state: &State) -> Vec<Owner> {
+    let all = state.nodes().map(|(node, known)| Owner { node, incarnation: known.incarnation });
+    all.filter(|owner| state.is_up(*owner)).collect()
 }
 
 fn owner_of(state: &State, address: &IpAddr) -> Option<Owner> {

@@ -71,6 +71,7 @@ pub fn requests() -> Vec<Request> {
         Request::ReclaimRefused { open: 9, tree_id: 7, refusal: Refusal::NotTriedReadOnly },
         Request::Crash { pid: 4711 },
         Request::ReclaimWaits,
+        Request::Negotiate,
         Request::AwaitWrites { file: [7; 24] },
         Request::UsesStorage {
             share: b"data".to_vec(),

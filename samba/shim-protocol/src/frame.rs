@@ -369,6 +369,9 @@ pub enum Request {
     },
     /// Reports that a reclaim is waiting for its byte-range locks in the kernel. No open expires meanwhile.
     ReclaimWaits,
+    /// Asks whether `smbd` may answer a NEGOTIATE, while a fence is pending. Any reply but
+    /// [`Reply::Proceed`] resets the connection.
+    Negotiate,
     /// Reports that `smbd` has refused a CREATE, possibly because the record in `leases.tdb` has an outdated
     /// name for the file. The process holds no chain lock when it sends this request. The reply
     /// [`Reply::Retry`] means that the sidecar has updated the name.
@@ -792,6 +795,7 @@ messages!(Request {
     0x6A => EnterUnprotected { tree_id, share, directory, bypasses_kernel, file },
     0x6B => CheckMark { share, inode, found, replaced, errno, is_rehearsal },
     0x6E => ReclaimWaits,
+    0x7A => Negotiate,
     0x73 => Examined { found },
     0x74 => InDoubt { open },
 });

@@ -319,7 +319,9 @@ fn follow_lease() -> Option<u64> {
         let is_ending = max_ns > 0 && deadline_ns.saturating_sub(now_ns) < margin_ns;
         // A new process has no timer yet. It has no client to keep, so it ends if the lease has expired.
         let may_wait = delay_ns == 0 && now_ns < *set_to && !HAS_UNKNOWN_CLIENT.load(Ordering::Relaxed);
-        let is_paused = is_ending && may_wait && pause::pause();
+        // While enough of the lease is left, look for a moment at which the pause could last.
+        let is_choosing = is_ending && in_flight_max_ns < max_ns && deadline_ns > now_ns + margin_ns / 4;
+        let is_paused = is_ending && may_wait && !(is_choosing && pause::needs_main_loop()) && pause::pause();
         let end_ns = deadline_ns.saturating_add(match is_paused {
             true if pause::is_idle() => max_ns,
             true => in_flight_max_ns,
@@ -343,7 +345,11 @@ fn follow_lease() -> Option<u64> {
         }
         BOUND.store(true, Ordering::Relaxed);
         HAS_SERVED.store(true, Ordering::Relaxed);
-        Some(if is_ending { margin_ns.min(end_ns - now_ns) } else { deadline_ns.saturating_sub(now_ns) })
+        Some(match is_ending {
+            true if is_choosing && !(is_paused && pause::is_idle()) => 0,
+            true => margin_ns.min(end_ns - now_ns),
+            false => deadline_ns.saturating_sub(now_ns),
+        })
     })
 }
 

@@ -54,6 +54,15 @@ impl State {
         dead.filter(|dead| !self.fence_terms(dead.node).orders_writes)
     }
 
+    /// One of the [`Self::late_writers`] that has an open of the client with this address.
+    #[must_use]
+    pub fn late_writer_with_client(&self, node: NodeId, client: &str) -> Option<Owner> {
+        let has_client = |dead: &Owner| {
+            self.opens.some_held_by(*dead).any(|open| *open.description.client_address == *client)
+        };
+        self.late_writers(node).find(has_client)
+    }
+
     /// Returns the opens whose files are blocked by a pending fence, up to `max` for each dead incarnation.
     /// This covers only storage that itself prevents delayed writes from overwriting newer data
     /// (`orders_writes`). On such storage, clients can use all other files without waiting for the fence.

@@ -148,6 +148,7 @@ impl Report {
         let is_avoidable = |at: &usize| *at == worker.next || job.can_hide_fault_at(*at, reclaims_two);
         self.runs += 1;
         self.interrupted += usize::from(!steps.is_empty());
+        self.failures.extend(worker.unmounts.iter().cloned());
         // Even then the program must be told, apart from a deletion that has not happened.
         let is_silent = !worker.has_seen_new_error(undisturbed)
             && steps.iter().all(|at| *at == worker.next || job.deletion_around(*at).is_none());

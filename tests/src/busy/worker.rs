@@ -21,7 +21,7 @@ use crate::{
     samba::SambaSite,
     smb_client::{
         AccessMask, Break, Client, CreateDisposition, CreateOptions, CreateRequest, LockElement,
-        LockSequence, Opened, SmbError, Tree, Visit,
+        LockSequence, Opened, Session, SmbError, Tree, Visit,
     },
 };
 
@@ -29,6 +29,9 @@ const WRITE_LEN: usize = 65536;
 
 /// What a program sees if it uses a handle that was not reclaimed.
 const LOST: &str = "the handle is lost";
+
+/// How long a Mac waits for a response.
+const MAC_WAITS_FOR: Duration = Duration::from_secs(45);
 
 /// A day in 2001, in seconds since 1970.
 const WRITE_TIME: u32 = 1_000_000_000;
@@ -55,7 +58,10 @@ impl Link {
         (address, share): &Server,
         previous_session: u64,
     ) -> Result<Self, SmbError> {
-        let session = client.reconnect(*address, previous_session).await?;
+        Self::enter(client.reconnect(*address, previous_session).await?, share).await
+    }
+
+    async fn enter(session: Session, share: &str) -> Result<Self, SmbError> {
         let (mut breaks, tree) = (session.breaks(), session.tree_connect(share).await?);
         let of_task = tree.clone();
         let acknowledging = tokio::spawn(async move {
@@ -97,6 +103,8 @@ pub(super) struct Worker {
     used_at: Cell<Option<Instant>>,
     /// The results of the reclaims whose predictions have not been judged yet.
     pub(super) fates: Vec<Fate>,
+    /// The reconnects that a Mac would not have survived.
+    pub(super) unmounts: Vec<String>,
 }
 
 impl Worker {
@@ -124,6 +132,7 @@ impl Worker {
             interrupted_at: Vec::new(),
             used_at: Cell::default(),
             fates: Vec::new(),
+            unmounts: Vec::new(),
         };
         worker.begin()?;
         Ok(worker)
@@ -131,6 +140,7 @@ impl Worker {
 
     /// Prepares another run of the job, in a new directory.
     pub(super) fn begin(&mut self) -> Result<()> {
+        self.unmounts.clear();
         self.directory = format!("{:?}-{:016x}", self.job, rand::random::<u64>());
         let directory = self.share_dir.join(&self.directory);
         fs::create_dir(&directory)?;
@@ -257,7 +267,16 @@ impl Worker {
     }
 
     async fn reclaim_all(&mut self) -> Result<(), SmbError> {
-        self.link = Link::open(&self.client, &current(&self.server), self.tree().session().id()).await?;
+        let server = current(&self.server);
+        let session = self.client.reconnect(server.0, self.tree().session().id()).await?;
+        let began = Instant::now();
+        let link = Link::enter(session, &server.1).await;
+        // A Mac repeats only the connection and the NEGOTIATE. A server that dies meanwhile is no one's fault.
+        if (link.is_err() || began.elapsed() > MAC_WAITS_FOR) && current(&self.server) == server {
+            let what = link.as_ref().err().map_or("it took too long".to_owned(), SmbError::to_string);
+            self.unmounts.push(format!("a Mac would unmount its volume after this tree connect: {what}"));
+        }
+        self.link = link?;
         for handle in Vec::from_iter(self.handles.keys().copied()) {
             let Held { open, path } = &self.handles[handle];
             let result =

@@ -6,6 +6,7 @@ mod fixed_addresses;
 mod idle_clients;
 pub(crate) mod public_addresses;
 mod stranded_clients;
+mod waiting_clients;
 
 use std::net::{IpAddr, SocketAddr};
 

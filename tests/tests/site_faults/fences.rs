@@ -170,3 +170,23 @@ fn a_virtual_machine_that_may_be_paused_is_spared() {
 fn a_physical_machine_that_is_late_after_an_outage_is_spared() {
     in_network(async { assert_eq!(switched_after_silence("none", true).await, "") });
 }
+
+#[test(Samba, Packages(&["fence-agents"]), Networks, Long)]
+fn only_the_clients_of_a_dead_node_wait_for_its_fence_before_their_negotiate() {
+    in_network(async {
+        for has_handle in [true, false] {
+            let mut site = Site::start(&controller("HOST.bmc")).await;
+            let cluster = &mut site.cluster.0;
+            let (client, _session, share) = new_client(cluster, 0).await;
+            if has_handle {
+                open_durable(&share, "file").await;
+            }
+            site.machines[0].drop_packets(true);
+            cluster.wait_until("the declaration", 1, |status| !status.nodes[0].up).await.unwrap();
+            let client = Client { request_timeout: wait::LIMIT, ..client };
+            client.connect(cluster.smb_address(1)).await.unwrap();
+            let log = fs::read_to_string(site.dir.path().join("log")).unwrap();
+            assert_eq!(log.contains("off"), has_handle, "{log}");
+        }
+    });
+}

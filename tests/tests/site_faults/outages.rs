@@ -19,7 +19,8 @@ const LATE_BY: Duration = Duration::from_secs(5);
 /// Clients write through durable and other handles while the switch is away.
 fn the_switch_reboots(options: ClusterOptions, durability: &str, outage: Duration) {
     on_machines(3, async |machines| {
-        let options = ClusterOptions { fence_agent: options.protected, ..options.on(machines) };
+        let fence_agent = options.protected && options.storage.is_none();
+        let options = ClusterOptions { fence_agent, ..options.on(machines) };
         let options = options.with_share_option("holdfast:durability", durability);
         let (options, address) = match options.protected {
             true => (options.with_public_address(), Machine::free_address()),
@@ -68,6 +69,13 @@ fn the_switch_reboots(options: ClusterOptions, durability: &str, outage: Duratio
 #[test(Samba, Networks, Ci)]
 fn a_short_outage_of_the_switch_disconnects_nobody_from_the_pair() {
     the_switch_reboots(pair(), "relaxed", OUTAGE);
+}
+
+/// Only the main loop sees the end of such a write, and no fence covers it.
+#[test(Samba, Networks, Long)]
+fn an_outage_disconnects_no_writer_that_uses_io_uring_on_storage_that_fences_itself() {
+    let options = ClusterOptions { storage: Some("kind = 'self-fencing'".to_owned()), ..pair() };
+    the_switch_reboots(options.with_share_option("vfs objects", "io_uring"), "relaxed", OUTAGE);
 }
 
 #[test(Samba, Networks, Long)]

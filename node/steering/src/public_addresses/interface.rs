@@ -142,13 +142,30 @@ impl Interface {
         self.ip("delete", &[]).await
     }
 
-    /// Runs `ip address` of iproute2.
+    /// Removes the public address if it has no lifetime, whatever its prefix. Holdfast adds none such. It
+    /// stays if the interface has no other address in its network.
+    pub(super) async fn remove_permanent(&self) -> io::Result<()> {
+        if self.fixed_address.is_none() {
+            return Ok(());
+        }
+        if self.public.addr().is_ipv4() {
+            self.promote_secondaries()?;
+        }
+        let address = IpNet::from(self.public.addr()).to_string();
+        Self::run_ip(&["address", "flush", "dev", &self.name, "to", &address, "permanent"]).await
+    }
+
+    /// Runs `ip address` for the public address.
     async fn ip(&self, verb: &str, more: &[&str]) -> io::Result<()> {
         let address = self.public.to_string();
-        let arguments = [&["address", verb, &address, "dev", &self.name][..], more].concat();
+        Self::run_ip(&[&["address", verb, &address, "dev", &self.name][..], more].concat()).await
+    }
+
+    /// Runs `ip` of iproute2.
+    async fn run_ip(arguments: &[&str]) -> io::Result<()> {
         let command = format!("`ip {}`", arguments.join(" "));
         let mut ip = process::Command::new("ip");
-        ip.args(&arguments).kill_on_drop(true);
+        ip.args(arguments).kill_on_drop(true);
         let running = async {
             let permit = ONE_AT_A_TIME.acquire().await;
             // Use a blocking thread, because spawning a process can block if the disk hangs.

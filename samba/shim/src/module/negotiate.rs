@@ -1,4 +1,5 @@
-//! Makes Linux's client reclaim its handles as soon as it has reconnected.
+//! Holds a NEGOTIATE during a fence, and makes Linux's client reclaim its handles as soon as it has
+//! reconnected.
 //!
 //! Linux normally reclaims a handle only at its next read or write. Until then the open stays disconnected,
 //! so Samba lets any other client open the file. The idle Linux client then loses its locks and its lease
@@ -21,8 +22,11 @@ use std::cell::Cell;
 use std::ffi::c_int;
 use std::slice;
 
-use crate::abi::{Opaque, real, tevent, version};
-use crate::self_fence::instance;
+use shim_protocol::{Reply, Request};
+
+use crate::abi::{Opaque, keeping_errno, real, tevent, version};
+use crate::connection::{self, client};
+use crate::self_fence::{self, instance};
 
 /// The data of the negotiate context SMB3_POSIX_EXTENSIONS_AVAILABLE.
 const POSIX_EXTENSIONS: [u8; 16] = 0x93AD_2550_9CB4_11E7_B423_83DE_968B_CD7C_u128.to_be_bytes();
@@ -99,7 +103,10 @@ mod gnutls {
 unsafe extern "C" fn gnutls_hash(hash: Opaque, data: *mut u8, len: usize) -> c_int {
     if instance::current().is_some() && !data.is_null() {
         // SAFETY: the caller passes this many readable bytes.
-        HASHING.set(HASHING.get().followed_by(unsafe { slice::from_raw_parts(data, len) }));
+        let before = HASHING.replace(HASHING.get().followed_by(unsafe { slice::from_raw_parts(data, len) }));
+        if (before, HASHING.get()) == (Hashing::Other, Hashing::Request) {
+            keeping_errno(wait_for_fence);
+        }
         if HASHING.get() == Hashing::BodyForLinux {
             // SAFETY: this is the body of the response, which Samba has just written.
             unsafe { *data.add(CAPABILITIES_AT) |= PERSISTENT_HANDLES };
@@ -108,6 +115,15 @@ unsafe extern "C" fn gnutls_hash(hash: Opaque, data: *mut u8, len: usize) -> c_i
     }
     // SAFETY: the caller's arguments are passed through.
     unsafe { gnutls::gnutls_hash(hash, data, len) }
+}
+
+/// Holds a NEGOTIATE of SMB 3.1.1 while its client's handles wait for a fence.
+fn wait_for_fence() {
+    if self_fence::page().is_some_and(|page| page.must_ask_before_opens())
+        && matches!(connection::ask(&Request::Negotiate), Some(Reply::Unavailable { .. }))
+    {
+        client::reset();
+    }
 }
 
 /// Adds the share's capability to the response to a TREE_CONNECT that has succeeded.

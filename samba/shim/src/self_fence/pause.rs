@@ -23,6 +23,9 @@ static HAS_MAIN_THREAD_PAUSED: AtomicBool = AtomicBool::new(false);
 /// The number of [`WriteInFlight`]s.
 static WRITES: AtomicU32 = AtomicU32::new(0);
 
+/// How many of them the main thread has begun, and has to see the end of.
+static WRITES_OF_MAIN_LOOP: AtomicU32 = AtomicU32::new(0);
+
 /// Whether the present pause has been seen with nothing in flight.
 static WAS_IDLE: AtomicBool = AtomicBool::new(false);
 
@@ -89,6 +92,11 @@ pub(super) fn is_idle() -> bool {
     WAS_IDLE.fetch_or(is_idle, Ordering::SeqCst) || is_idle
 }
 
+/// Whether a write is in flight that a paused process would never see the end of, as with `io_uring`.
+pub(super) fn needs_main_loop() -> bool {
+    WRITES_OF_MAIN_LOOP.load(Ordering::SeqCst) > 0
+}
+
 /// Ends a pause. The kill timer must already be set to the end of a valid lease.
 pub(super) fn resume() {
     WAS_IDLE.store(false, Ordering::SeqCst);
@@ -98,7 +106,9 @@ pub(super) fn resume() {
 }
 
 /// A write that goes on while the main thread is paused.
-pub(crate) struct WriteInFlight(());
+pub(crate) struct WriteInFlight {
+    is_of_main_loop: bool,
+}
 
 impl WriteInFlight {
     /// Counts a write. During a pause, this first waits for its end.
@@ -106,7 +116,8 @@ impl WriteInFlight {
         loop {
             // Count before the check. Then either `is_idle` sees this write, or the write sees the pause.
             WRITES.fetch_add(1, Ordering::SeqCst);
-            let write = Self(());
+            let write = Self { is_of_main_loop: IS_MAIN_THREAD.get() };
+            WRITES_OF_MAIN_LOOP.fetch_add(write.is_of_main_loop.into(), Ordering::SeqCst);
             if !IS_PAUSED.load(Ordering::SeqCst) {
                 return write;
             }
@@ -118,6 +129,7 @@ impl WriteInFlight {
 
 impl Drop for WriteInFlight {
     fn drop(&mut self) {
+        WRITES_OF_MAIN_LOOP.fetch_sub(self.is_of_main_loop.into(), Ordering::SeqCst);
         WRITES.fetch_sub(1, Ordering::SeqCst);
     }
 }

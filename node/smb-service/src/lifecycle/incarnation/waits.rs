@@ -1,6 +1,7 @@
-//! The points at which the sidecar makes a reconnecting client wait. Each of these steps comes after Samba's
+//! The points at which the sidecar makes a reconnecting client wait. All but the first come after Samba's
 //! access checks, and none runs while a record is locked.
 //!
+//! - `negotiate` runs before `smbd` answers a NEGOTIATE. A dead node's client waits there for the fence.
 //! - `tree_connect` runs before `smbd` uses the storage. It waits while the share moves or this node is
 //!   drained, and until the storage is available here and dead nodes are fenced.
 //! - `enter_share` runs before `smbd` responds to the tree connect. It waits until this node serves the share
@@ -8,12 +9,9 @@
 //! - `look_up` runs before a reclaim reads the open's record. It waits until the previous process or node has
 //!   given up the open.
 //!
-//! The timeout is [`crate::HELD_MAX`]. After it, a tree connect is refused in a way that lets the client
+//! The timeout is [`HELD_IN_FAILOVER_MAX`]. After it, a tree connect is refused in a way that lets the client
 //! retry: with a connection reset, or with a status if the client also uses other shares. `look_up` resets
 //! the connection in a Samba cluster, and otherwise lets `smbd` proceed.
-//!
-//! If the client is waiting for a dead node, the timeout is extended by the grace period of that node's
-//! fence.
 //!
 //! The timeouts of disconnected opens are paused while the sidecar makes a client wait. They are not paused
 //! for a client that has connected to the wrong node.
@@ -21,12 +19,13 @@
 use cluster::proposer::RequestError;
 use shim_protocol::mark::Mark;
 use shim_protocol::{Reply, TdbError};
-use statedb::{DurableFileId, FileKey, ShareName};
+use statedb::{DurableFileId, FileKey, ShareName, State};
 use support::health_warning::Topic;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{info, warn};
 
 use super::Incarnation;
+use crate::context::HELD_IN_FAILOVER_MAX;
 use crate::opens::tree_connects::TreeConnect;
 use crate::opens::tree_connects::gate::{GateDecision, Root};
 use crate::opens::tree_connects::marks::Reading;
@@ -34,6 +33,21 @@ use crate::process::connection::SmbdConnection;
 use crate::{CLIENT_POLL_INTERVAL, history};
 
 impl Incarnation {
+    /// Holds the NEGOTIATE of a client whose handles wait for a fence. Every client survives a reset at this
+    /// point, but a Mac survives none later.
+    pub(super) async fn negotiate(&self, client: &str) -> Reply {
+        let replica = &self.context.replica;
+        let Some(dead) = replica.read(|state| state.late_writer_with_client(replica.id(), client)) else {
+            return Reply::Proceed;
+        };
+        let _waiting = self.context.waiting_clients.begin();
+        let is_fenced = |state: &State| !state.may_write(dead);
+        match timeout(HELD_IN_FAILOVER_MAX, replica.until(is_fenced)).await {
+            Ok(()) => Reply::Proceed,
+            Err(_) => reply_to(&GateDecision::Undecided),
+        }
+    }
+
     /// Holds a tree connect until the storage of its share is available on this node.
     pub(super) async fn tree_connect(
         &self,
@@ -83,7 +97,7 @@ impl Incarnation {
         }
         let waiting = self.context.waiting_clients.begin();
         self.coordination.wait_for_declaration().await;
-        if timeout(self.context.held_max(), self.gate.until_storage_is_ready(client)).await.is_err() {
+        if timeout(HELD_IN_FAILOVER_MAX, self.gate.until_storage_is_ready(client)).await.is_err() {
             warn!(%share, "refusing a tree connect: timed out waiting for this node to attach the storage, or for the storage fence of a dead node; see `holdfast status`");
             return Ok(GateDecision::Undecided);
         }
@@ -100,7 +114,7 @@ impl Incarnation {
         let Some(share) = self.gate.counted_share_of(&connect) else {
             return Ok(reply_to(&GateDecision::Undecided));
         };
-        let deadline = Instant::now() + self.context.held_max();
+        let deadline = Instant::now() + HELD_IN_FAILOVER_MAX;
         // Become the share's serving node before waiting for its orphans to be placed. An orphan that cannot
         // be placed has to be closed, and only the serving node may do that.
         let decision = self.gate.enter(&share, root).await?;
@@ -236,7 +250,7 @@ impl Incarnation {
     pub(super) async fn until_released(&self, open: DurableFileId, requester: u32) -> bool {
         let disconnected = self.capture.wait_for_previous_process(open, requester, &self.reconciled);
         let settled = self.coordination.until_settled(open, Box::pin(disconnected));
-        timeout(self.context.held_max(), settled).await.is_ok()
+        timeout(HELD_IN_FAILOVER_MAX, settled).await.is_ok()
     }
 }
 

@@ -34,7 +34,7 @@ use tracing::{debug, info, warn};
 use super::common_files::directory_for;
 use super::{Gate, GateDecision, GatePolicy, REFUSAL_PAUSE, Root};
 use crate::HELD_MAX;
-use crate::context::Context;
+use crate::context::{Context, HELD_IN_FAILOVER_MAX};
 use crate::hooks::HookEvent;
 
 /// How much longer a client waits here for a share if a third node gets the share first. This is enough for a
@@ -124,7 +124,7 @@ impl GatePolicy for ServingNode {
                 // If a `takeover` hook has failed, retry it after a pause, for as long as the client can
                 // wait. Another machine may still have been releasing the storage.
                 let retry_at = share_gate.retry_at.filter(|retry_at| *retry_at > Instant::now());
-                if retry_at.unwrap_or_else(Instant::now) >= held.since + gate.context.held_max() {
+                if retry_at.unwrap_or_else(Instant::now) >= held.since + HELD_IN_FAILOVER_MAX {
                     warn!(%share, "refusing a tree connect: the takeover hooks did not make the storage available in time");
                     return Ok(GateDecision::Undecided);
                 }
@@ -295,7 +295,7 @@ impl ServingNode {
                     // clients cannot enter the share and it cannot be released.
                     let placed =
                         join_all(together.iter().map(|share| gate.reconciled.through(share, log_id.index)));
-                    if timeout_at(held.since + gate.context.held_max(), placed).await.is_err() {
+                    if timeout_at(held.since + HELD_IN_FAILOVER_MAX, placed).await.is_err() {
                         gate.note_unplaced(&together);
                         return Ok(GateDecision::Undecided);
                     }
@@ -429,7 +429,7 @@ impl Held {
                 (!could_serve).then(|| self.waiting.take().unwrap_or_else(|| waiting_clients.begin()));
             let loses_clients = fewest_opens.is_some_and(|fewest| opens < fewest);
             fewest_opens = Some(opens.min(fewest_opens.unwrap_or(opens)));
-            let held_max = if is_up { HELD_MAX } else { context.held_max() };
+            let held_max = if is_up { HELD_MAX } else { HELD_IN_FAILOVER_MAX };
             if self.since.elapsed() >= held_max {
                 return if is_up { GateDecision::ServedBy(owner) } else { GateDecision::Undecided };
             }
