@@ -340,7 +340,8 @@ impl OwnAddresses {
     async fn remove_foreign(&self, machine: &Machine) {
         for entry in machine.checked.iter().filter(|entry| machine.foreign.contains_key(&entry.address)) {
             let owner = self.replica.read(|state| owner_of(state, &entry.address));
-            if owner.is_some_and(|owner| owner.node != self.replica.id())
+            if self.serving().is_some()
+                && owner.is_some_and(|owner| owner.node != self.replica.id())
                 && let Ok(interface) = Interface::of(entry, &machine.checked)
                 && let Err(error) = interface.remove_permanent().await
             {
@@ -383,7 +384,9 @@ impl OwnAddresses {
         self.settled.send_replace(wanted.iter().copied().filter(is_settled).collect());
         let is_paused = self.is_paused();
         if is_paused && !*is_withdrawn {
-            let is_kept = |(address, held): &(&IpAddr, &Held)| address.is_ipv4() && held.duplicate.is_none();
+            let is_kept = |(address, held): &(&IpAddr, &Held)| {
+                address.is_ipv4() && held.duplicate.is_none() && list.iter().any(|it| it.address == **address)
+            };
             wanted.extend(held.iter().filter(is_kept).map(|(address, _)| *address));
         }
         Self::remove_unwanted(held, &wanted).await;

@@ -27,8 +27,8 @@ use tokio::process::Command;
 use tokio::time::sleep;
 
 use self::file::Fences;
-use self::host::{Checked, Host, Signs};
-use self::program::Agent;
+use self::host::{Checked, Host, NEXT_FENCE_AFTER, Signs};
+use self::program::{Agent, PATIENCE_MAX};
 use crate::config::Recognised;
 use crate::context::SmbServer;
 use crate::driver::{Driver, OtherHost, OtherHosts, OwnFence};
@@ -77,7 +77,10 @@ impl Driver for Agents {
     }
 
     fn patience(&self, node: NodeId) -> Duration {
-        self.agents_of(node).iter().map(Agent::patience).max().unwrap_or_default()
+        let agents = self.agents_of(node);
+        let declared = (0..).zip(&agents).filter(|(_, agent)| !agent.patience().is_zero());
+        let ends = declared.map(|(position, agent)| position * NEXT_FENCE_AFTER + agent.patience());
+        ends.max().unwrap_or_default().min(PATIENCE_MAX)
     }
 
     fn expected_time(&self, node: NodeId) -> Option<Duration> {

@@ -89,6 +89,7 @@ impl<D: Fence> Fencer<D> {
         let mut state = StorageState::Due;
         let mut timeout_began_at = Instant::now();
         let mut fencer_heard_at = Instant::now();
+        let (mut attempt_began_at, mut longest_attempt) = (None::<Instant>, Duration::ZERO);
         let watchdog = Duration::from_millis(replica.read(|state| state.fence_terms(node).watchdog.0));
         let watchdog = (!watchdog.is_zero()).then(|| watchdog + WATCHDOG_MARGIN);
         let reset_at = watchdog.map(|wait| Instant::now() + wait);
@@ -118,11 +119,22 @@ impl<D: Fence> Fencer<D> {
                 Some(_) => fencer_heard_at.elapsed() >= replica.timeouts().now().node_down_after(),
                 None => state == StorageState::Fencing && !is_spared,
             };
-            let patience =
-                self.driver.as_ref().filter(|_| client.fencer.is_some()).map(|it| it.patience(node));
-            let left =
-                (self.fence_timeout(state) + patience.unwrap_or_default() + watchdog.unwrap_or_default())
-                    .saturating_sub(timeout_began_at.elapsed());
+            // The time of a slow attempt does not count, so that a second one is possible.
+            let patience = self.driver.as_ref().map(|driver| driver.patience(node)).unwrap_or_default();
+            let patience = match client.fencer {
+                Some(_) => {
+                    attempt_began_at.get_or_insert_with(Instant::now);
+                    patience
+                }
+                None => {
+                    longest_attempt = attempt_began_at
+                        .take()
+                        .map_or(longest_attempt, |at| at.elapsed().max(longest_attempt));
+                    patience.min(longest_attempt)
+                }
+            };
+            let left = (self.fence_timeout(state) + patience + watchdog.unwrap_or_default())
+                .saturating_sub(timeout_began_at.elapsed());
             match self.driver.as_ref().filter(|_| !is_outdated()) {
                 _ if left.is_zero() => {
                     error!(node_id = %node, "the storage fence has failed; closing the handles of the node");

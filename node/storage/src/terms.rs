@@ -4,7 +4,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cluster::fence_records::FenceRecord;
-use statedb::{Command, FenceTerms, FencedMachine, Millis, StorageClient, StorageState, TargetChange};
+use statedb::{
+    ClusterVersion, Command, FenceTerms, FencedMachine, Millis, StorageClient, StorageState, TargetChange,
+};
 use support::program::stdout_of;
 use tokio::time::{sleep, timeout};
 use tracing::info;
@@ -123,6 +125,8 @@ impl Storage {
             return volumes.has_other_users();
         }
         match (config.kind, *self.own_fence.lock()) {
+            // A node of an earlier release would not spare a machine that is late after an outage.
+            _ if self.context.replica.timeouts().version() < ClusterVersion::V7 => true,
             (StorageKind::Cephfs, _) => self.has_bystanders() != Some(false),
             (StorageKind::FenceAgent, Some(OwnFence::Storage)) => !config.dedicated,
             // A virtual machine may only be paused.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use harness::machines::Machine;
 
+use crate::data_safety::scene::NEW;
 use crate::moved_addresses::FaithfulClient;
 use crate::prelude::*;
 
@@ -62,7 +63,7 @@ fn a_permanent_copy_of_another_nodes_address_is_removed() {
 async fn a_tree_connect_outlasts_a_takeover_hook_that_fails_for_twenty_seconds() {
     let cluster = Cluster::start(separate()).await.unwrap();
     let marker = cluster.site().dir().join("mended");
-    cluster.install_hook(0, &format!("[ $1 != takeover ] || [ -e {marker:?} ]"));
+    write_hook(&cluster, 0, "50-test", &format!("[ $1 != takeover ] || [ -e {marker:?} ]"));
     let client = Client { request_timeout: Duration::from_secs(45), ..Client::new(cluster.credentials()) };
     let mend = async {
         wait::let_pass("the failures", Duration::from_secs(20)).await;

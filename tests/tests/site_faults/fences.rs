@@ -111,7 +111,8 @@ fn a_slow_controller_is_not_started_over_and_the_status_shows_its_time() {
     in_network(async {
         let mut site = Site::start(&controller("HOST.bmc").replace("wait=0", "wait=2")).await;
         fs::write(site.dir.path().join("slow"), "").unwrap();
-        site.cluster.0.restart_sidecar(1).await.unwrap();
+        site.cluster.0.kill_sidecar(1).unwrap();
+        site.cluster.0.start_sidecar(1).unwrap();
         // The timeout, the wait for a virtual machine, and three calls of the controller with a pause.
         let is_shown = |status: &StatusResponse| {
             status.nodes[1].report.as_ref().is_some_and(|it| it.failover_ms >= Some(3000 + 14_000))

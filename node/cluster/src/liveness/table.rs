@@ -386,9 +386,10 @@ impl Table {
         self.valid_promise(now).filter(|promise| !promise.is_released).map(|promise| promise.leader)
     }
 
-    /// Whether this node's promise keeps it from voting for `candidate`.
+    /// Whether a leader lease keeps this node from voting for `candidate`. That may be its own.
     fn is_bound(&self, candidate: u64, now: LeaseInstant) -> bool {
         self.valid_promise(now).is_some_and(|it| !it.is_released || it.successor != Some(candidate))
+            || self.valid_release(now).is_some_and(|release| release.to != candidate)
     }
 
     /// Whether the leader has just stepped down, and its successor may be elected.
@@ -859,6 +860,8 @@ mod tests {
 
         receives(&mut leader, 3, PeerState { named_in: third.named_in(), ..voter(7) }, now);
         assert_eq!(leader.should_step_down(LONG, now), Some(StepDown::HandOver));
+        leader.note_term(6);
+        assert!(!leader.may_vote(7, 2, now), "its own lease binds it, also in a later term");
         second.succeeds(1, 3, Some(4), now);
         assert!(!second.may_vote(6, 3, now), "that release is of another term");
         for table in [&mut second, &mut third] {

@@ -466,7 +466,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         let mut peer = self.peers.control(self.target).ok_or_else(no_peer)?;
         // Do not ask for votes while the previous leader's lease is valid. Incoming vote requests are checked
         // for this in the gRPC server, but a candidate's vote for itself never passes through that server.
-        if !self.peers.shared.liveness.may_vote(rpc.vote.leader_id.term, rpc.vote.leader_id.node_id) {
+        if !self.peers.shared.liveness.may_vote(rpc.vote.leader_id.term, rpc.vote.leader_id.voted_for) {
             let why = "this node must not campaign before the leader lease expires";
             return Err(RPCError::Unreachable(Unreachable::from_string(why)));
         }

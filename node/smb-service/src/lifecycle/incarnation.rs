@@ -128,7 +128,7 @@ impl Incarnation {
             Request::OpenNotFound { open } => self.capture.report_late_reclaim(open_of(open)),
             // The caller stops the timeouts until the next request.
             Request::ReclaimWaits => {}
-            Request::Negotiate => return Ok(Some(self.negotiate(connection.client_address()).await)),
+            Request::Negotiate => return Ok(self.negotiate(connection.client_address()).await),
             Request::LeaseRefused { ref lease, file, ref path } => {
                 let path = String::from_utf8_lossy(path).into_owned();
                 return stale_leases::remove_if_renamed(&self.opens, lease, file_of(file), path).await;

@@ -13,6 +13,7 @@ use tokio::process;
 use tokio::runtime::Builder;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
+use tracing::warn;
 
 use super::PublicAddressConfig;
 use crate::idle_clients::ip_of;
@@ -143,26 +144,38 @@ impl Interface {
     }
 
     /// Removes the public address if it has no lifetime, whatever its prefix. Holdfast adds none such. It
-    /// stays if the interface has no other address in its network.
+    /// stays if a route would go with it.
     pub(super) async fn remove_permanent(&self) -> io::Result<()> {
-        if self.fixed_address.is_none() {
+        let address = self.public.addr();
+        let all = Vec::from_iter(getifaddrs()?.filter(|own| name_of(own) == self.name));
+        let network_at = |at| all.iter().filter_map(network_of).find(|network| Some(network.addr()) == at);
+        let networks = network_at(self.fixed_address).zip(network_at(Some(address)));
+        let (text, family) = (address.to_string(), if address.is_ipv4() { "-4" } else { "-6" });
+        let selected = ["dev", &self.name, "to", &text, "permanent"];
+        if !networks.is_some_and(|(fixed, public)| fixed.contains(&public))
+            || Self::run_ip(&[&["address", "show"][..], &selected].concat()).await?.is_empty()
+        {
             return Ok(());
         }
-        if self.public.addr().is_ipv4() {
-            self.promote_secondaries()?;
+        let routes = Self::run_ip(&[family, "route", "show", "table", "all", "src", &text]).await?;
+        if routes.lines().all(|route| route.contains("proto kernel")) {
+            if address.is_ipv4() {
+                self.promote_secondaries()?;
+            }
+            warn!(%address, "removing another node's public address; remove it from the network's configuration");
+            Self::run_ip(&[&["address", "flush"][..], &selected].concat()).await?;
         }
-        let address = IpNet::from(self.public.addr()).to_string();
-        Self::run_ip(&["address", "flush", "dev", &self.name, "to", &address, "permanent"]).await
+        Ok(())
     }
 
     /// Runs `ip address` for the public address.
     async fn ip(&self, verb: &str, more: &[&str]) -> io::Result<()> {
         let address = self.public.to_string();
-        Self::run_ip(&[&["address", verb, &address, "dev", &self.name][..], more].concat()).await
+        Self::run_ip(&[&["address", verb, &address, "dev", &self.name][..], more].concat()).await.map(drop)
     }
 
     /// Runs `ip` of iproute2.
-    async fn run_ip(arguments: &[&str]) -> io::Result<()> {
+    async fn run_ip(arguments: &[&str]) -> io::Result<String> {
         let command = format!("`ip {}`", arguments.join(" "));
         let mut ip = process::Command::new("ip");
         ip.args(arguments).kill_on_drop(true);
@@ -179,7 +192,9 @@ impl Interface {
             support::os::run_blocking(run).await
         };
         let failure = match timeout(IP_TIMEOUT, running).await {
-            Ok(Ok(output)) if output.status.success() => return Ok(()),
+            Ok(Ok(output)) if output.status.success() => {
+                return Ok(String::from_utf8_lossy(&output.stdout).into());
+            }
             Ok(Ok(output)) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
             Ok(Err(error)) => format!("{error}; install iproute2"),
             Err(_) => format!("timed out after {IP_TIMEOUT:?}"),

@@ -19,10 +19,13 @@ use super::sighting::{Record, Sighting};
 use crate::{POLL_INTERVAL, PROGRAM_TIMEOUT};
 
 /// How long a fence may take before the next one is tried beside it.
-const NEXT_FENCE_AFTER: Duration = Duration::from_secs(10);
+pub(super) const NEXT_FENCE_AFTER: Duration = Duration::from_secs(10);
 
 /// How long the power stays off, so that the machine cannot bridge the gap.
 const OFF_FOR: Duration = Duration::from_secs(2);
+
+/// How often `on` is tried. A cloud refuses it while the machine is still stopping.
+const ON_ATTEMPTS: u32 = 3;
 
 /// What the cluster knows about a host, as of each call.
 pub(super) trait Signs: Sync {
@@ -181,6 +184,10 @@ impl<'a> Host<'a> {
             [agent] if !agent.can_split_reboot().await => {
                 self.require_silence(fence, agent.run("reboot", limit)).await
             }
+            [agent] => {
+                let _on = SwitchesOn((*agent).clone());
+                self.require_silence(fence, agent.run("off", limit)).await
+            }
             outlets => {
                 let off = all(outlets.iter().map(|outlet| switch_off(outlet, limit)));
                 let result = self.require_silence(fence, off).await;
@@ -260,6 +267,18 @@ impl<'a> Host<'a> {
     }
 }
 
+/// Switches a machine on when it is dropped, so also if the fence is cancelled after `off`. That is safe only
+/// for a single switch: of several outlets, one could come on before the next attempt has cut the other.
+struct SwitchesOn(Agent);
+
+impl Drop for SwitchesOn {
+    fn drop(&mut self) {
+        if tokio::runtime::Handle::try_current().is_ok() {
+            tasks::spawn("power-on", switch_on(vec![self.0.clone()]));
+        }
+    }
+}
+
 /// Lets all actions end, and returns the first error.
 async fn all<T>(actions: impl Iterator<Item = impl Future<Output = Result<T>>>) -> Result<()> {
     join_all(actions).await.into_iter().try_for_each(|result| result.map(drop))
@@ -274,9 +293,16 @@ async fn switch_off(outlet: &Agent, limit: Duration) -> Result<()> {
 }
 
 async fn switch_on(outlets: Vec<Agent>) {
-    sleep(OFF_FOR).await;
-    if let Err(error) = all(outlets.iter().map(|outlet| outlet.run("on", PATIENCE_MAX))).await {
-        warn!(error = format!("{error:#}"), "cannot switch the power on after a fence; switch it on by hand");
+    for attempt in 1..=ON_ATTEMPTS {
+        sleep(OFF_FOR * attempt * attempt).await;
+        let Err(error) = all(outlets.iter().map(|outlet| outlet.run("on", PATIENCE_MAX))).await else {
+            return;
+        };
+        warn!(
+            attempt,
+            error = format!("{error:#}"),
+            "cannot switch the power on after a fence; switch it on by hand"
+        );
     }
 }
 

@@ -61,6 +61,7 @@ pub(super) struct Metadata {
     /// Whether it lists the action `off`, as the agents of ClusterLabs do. Those return from it only when
     /// their device says that it is off.
     pub(super) has_off: bool,
+    has_on: bool,
     /// The default of its option `power_timeout`, if it has that.
     power_timeout: Option<u32>,
     /// The default of its option `power_wait`.
@@ -143,7 +144,7 @@ impl Agent {
         let cycles = self.option("method") == Some("cycle") && !self.must_not_cycle();
         !cycles
             && self.standard_name().is_none_or(|name| !ONLY_REBOOT.contains(&name))
-            && self.has_off().await
+            && self.metadata().await.is_some_and(|it| it.has_off && it.has_on)
     }
 
     /// The seconds of an option, or else its default.
@@ -219,6 +220,7 @@ impl Agent {
             Some(Metadata {
                 is_of_storage: text.contains("automatic=\"1\""),
                 has_off: text.contains("<action name=\"off\""),
+                has_on: text.contains("<action name=\"on\""),
                 power_timeout: default_of(&text, "power_timeout"),
                 power_wait: default_of(&text, "power_wait"),
             })

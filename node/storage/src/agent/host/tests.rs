@@ -146,6 +146,7 @@ async fn a_fence_that_the_heartbeats_survive_fails_and_is_not_tried_again() {
         assert!(bench.fence("fence_ipmilan:b").await.unwrap_err().contains("went on running"));
         assert!(bench.check("fence_ipmilan:b").await.working.is_empty());
     }
+    bench.until_on().await;
     assert_eq!(bench.log(), ["off on", "on on", "on off", "on on"]);
 }
 
@@ -256,4 +257,20 @@ async fn the_real_agents_switch_off_before_they_return_and_declare_their_time() 
         assert_eq!(bench.log(), ["off on"], "{agent}");
         bench.until_on().await;
     }
+}
+
+#[tokio::test]
+async fn a_machine_is_switched_on_although_its_fence_is_cancelled() {
+    // Its heartbeats go on, so the fence waits after `off`.
+    let bench = Bench::new(&["b"]);
+    let is_off = async {
+        while bench.log().is_empty() {
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::select! {
+        result = bench.fence("fence_ipmilan:a") => assert!(result.is_err()),
+        () = is_off => {}
+    }
+    bench.until_on().await;
 }
