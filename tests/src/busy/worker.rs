@@ -271,7 +271,8 @@ impl Worker {
         let session = self.client.reconnect(server.0, self.tree().session().id()).await?;
         let began = Instant::now();
         let link = Link::enter(session, &server.1).await;
-        // A Mac repeats only the connection and the NEGOTIATE. A server that dies meanwhile is no one's fault.
+        // A Mac repeats only the connection and the NEGOTIATE. A server that dies meanwhile is no one's
+        // fault.
         if (link.is_err() || began.elapsed() > MAC_WAITS_FOR) && current(&self.server) == server {
             let what = link.as_ref().err().map_or("it took too long".to_owned(), SmbError::to_string);
             self.unmounts.push(format!("a Mac would unmount its volume after this tree connect: {what}"));
