@@ -49,6 +49,12 @@ MANUAL_SAMPLE = [
     "only_the_majority_fences_and_the_node_lifts_its_fence_when_it_is_back",
     "each_alert_fires_for_an_unhealthy_cluster_and_not_for_a_healthy_one_beside_it",
 ]
+# One death on each kind of storage that the pair's guide offers.
+STORAGE_SAMPLE = [
+    "a_pair_on_drbd_survives_a_pulled_plug",
+    "a_pair_on_a_shared_disk_survives_a_pulled_plug",
+    "a_pair_on_nfs_keeps_its_handles_and_the_survivor_can_edit_at_once",
+]
 EVENT_SAMPLE = ["typo-in-path", "many-reloads", "link-flaps", "storage-frozen-everywhere", "smbd-restart"]
 DAMAGE_SAMPLE = ["nothing", "read-only-mount", "port-blocked", "valid-users", "smbd-frozen", "other-password"]
 
@@ -146,6 +152,7 @@ def release_tests():
     yield "power-cuts", [chaos(site, 4, 1, "--only site-power-cut --sync-delay 8") for site in SITES]
     yield "gray-faults", [chaos(site, 4, 1, "--gray") for site in SITES]
     yield "real-storage", [chaos("cluster", 3, 1, f"--storage {kind}") for kind in ["cephfs", "glusterfs"]]
+    yield "pair-storage", [nextest(f"test(/::({'|'.join(STORAGE_SAMPLE)})$/)", required=STORAGE_SAMPLE)]
     yield "manual-sample", [
         nextest(f"test(/::({'|'.join(MANUAL_SAMPLE)})$/)", "--test-threads 1", MANUAL_SAMPLE),
         sample(f"({EVENTS} & test(a_fence)) - test(ctdb)", "EVENTS", EVENT_SAMPLE),

@@ -27,6 +27,7 @@ pub(super) const PACKAGES: &[&str] = &[
     "open-iscsi",
     "sg3-utils",
     "lvm2",
+    "multipath-tools",
 ];
 pub(super) const ADDRESSES: [&str; 2] = ["192.0.2.11", "192.0.2.12"];
 
@@ -34,7 +35,7 @@ pub(super) const ADDRESSES: [&str; 2] = ["192.0.2.11", "192.0.2.12"];
 const TIMEOUT_MS: u64 = 10_000;
 
 pub(super) struct Guests<'a> {
-    site: &'a SambaSite,
+    pub(super) site: &'a SambaSite,
     /// The public address, if the cluster has one.
     pub(super) public: Option<&'static str>,
     /// The two guests, and then the voter.
@@ -98,7 +99,7 @@ impl<'a> Guests<'a> {
              cp {dir}/users/private/*.tdb /var/lib/samba/private
              printf '[global]\nnetbios name = HOLDFAST\nload printers = no\n[{SHARE}]
                  path = /srv/data/share\nread only = no\nvfs objects = fileid\n' >/etc/samba/smb.conf
-             mkdir -p /srv/data; echo '{entry}' >/etc/fstab; systemctl daemon-reload"
+             mkdir -p /srv/data; echo '{entry}' >/etc/fstab; systemctl daemon-reload; sync"
         ));
         this
     }
@@ -119,50 +120,63 @@ impl<'a> Guests<'a> {
         self.processes.push(ProcessGroup::spawn(Self::command(&format!("exec {command}"))).unwrap());
     }
 
-    /// Forms the cluster. The storage must be available on the first guest, because `holdfast init` runs
-    /// there and has to recognise the kind of storage.
-    pub(super) fn start(&mut self, kind: &str) {
+    /// Starts a guest whose power was cut.
+    pub(super) fn power_on(&mut self, guest: usize) {
+        let (dir, number) = (self.site.dir().display(), guest + 1);
+        self.spawn(&format!("tests/machine/guest files{number} 1{number} {dir} {dir}/disk{number}"));
+        self.processes.swap_remove(guest);
+    }
+
+    /// Forms a cluster of separate servers. The storage must be available on the first guest, because
+    /// `holdfast init` runs there and has to recognise the kind of storage.
+    fn start(&mut self, kind: &str) {
         let dir = self.site.dir().display();
         let [one, two] = ADDRESSES;
-        let public = self.public.map(|address| format!("--public-address {address}")).unwrap_or_default();
-        // Nothing shows that a disk is shared.
-        let storage = if kind == "shared-disk" { "--storage shared-disk" } else { "" };
         run(
             0,
             &format!(
                 "mkdir -pm 777 /srv/data/share; sync; cd /etc/holdfast
-             holdfast init --topology separate --name files1 --address {one} --profile vm \
-                  --no-start {public} {storage} >{dir}/tokens
+             holdfast init --topology separate --name files1 --address {one} --profile vm --no-start >{dir}/tokens
              grep '^kind = .{kind}.' holdfast.toml
-             sed -i 's/^node_down_after_ms.*/node_down_after_ms = {TIMEOUT_MS}/' node.toml
              sed -i 's/^# fence_timeout_ms.*/fence_timeout_ms = 120000/' holdfast.toml
              sed -i 's/^# dedicated.*/dedicated = true/' holdfast.toml
              sed -i 's,^# failover_addresses.*,failover_addresses = [\"0.0.0.0/0\"],' holdfast.toml
-             mkdir {dir}/vote; cp holdfast.toml {dir}/vote; sync
-             systemctl enable --now holdfast; until holdfast settings show; do sleep 3; done
-             holdfast settings set heartbeat_interval_ms=300 leader_lease_ms=2000"
+             systemctl enable --now holdfast; until holdfast settings show; do sleep 3; done"
             ),
         );
-        let token = |role: &str| format!("$(grep -o '{role}[.].*@.*' {dir}/tokens)");
-        if self.public.is_some() {
-            run(0, "systemctl start smbd; until holdfast addresses list | grep files1; do sleep 3; done");
-        }
-        run(1, &format!("holdfast join {} --name files2 --address {two} --no-start", token("file-server")));
+        self.slow_down();
+        run(
+            1,
+            &format!("holdfast join {} --name files2 --address {two} --no-start", self.token("file-server")),
+        );
+        self.start_voter();
+        on_both(
+            "systemctl enable --now holdfast; until holdfast ready; do sleep 3; done; systemctl start smbd",
+        );
+        self.until_status(if kind == "drbd" { ONLY_A_DRILL_IS_MISSING } else { "Protected: " });
+    }
+
+    /// Adapts the timeouts to emulated processors.
+    pub(super) fn slow_down(&self) {
+        run(0, &format!("holdfast settings set node_down_after_ms={TIMEOUT_MS}"));
+        run(0, "holdfast settings set heartbeat_interval_ms=300 leader_lease_ms=2000");
+    }
+
+    /// A shell expression for a token that `init` has printed to the file `tokens`.
+    pub(super) fn token(&self, role: &str) -> String {
+        format!("$(grep -o '{role}[.].*@.*' {}/tokens)", self.site.dir().display())
+    }
+
+    pub(super) fn start_voter(&mut self) {
+        let dir = self.site.dir().display();
+        run(0, &format!("mkdir {dir}/vote; cp /etc/holdfast/holdfast.toml {dir}/vote"));
         self.sh(&format!(
             "cd {dir}/vote
              sed -E -i \"s/^# (tls|operator_socket) /\\1 /; s,/(etc|run|var/lib)/holdfast,$PWD,\" holdfast.toml
              {dir}/holdfast join {} --name vote --address 192.0.2.1 --config holdfast.toml",
-            token("voter")
+            self.token("voter")
         ));
         self.spawn(&format!("{dir}/holdfast run --config {dir}/vote/holdfast.toml"));
-        on_both(
-            "systemctl enable --now holdfast; until holdfast ready; do sleep 3; done; systemctl start smbd",
-        );
-        self.until_status(if kind == "drbd" && self.public.is_none() {
-            ONLY_A_DRILL_IS_MISSING
-        } else {
-            "Protected: "
-        });
     }
 
     /// Runs a command on the voter, and returns its output. It also pauses, so that polling leaves processor

@@ -21,7 +21,7 @@ const GUIDE: &str = "see docs/operating/shared-disk.md";
 
 const REGISTRANTS_ONLY: &str = "--prout-type=5";
 
-/// The exit codes of sg3_utils.
+/// The exit codes of sg3_utils. `mpathpersist` has the same first two.
 const ILLEGAL_REQUEST: i32 = 5;
 const UNIT_ATTENTION: i32 = 6;
 const INVALID_OPERATION: i32 = 9;
@@ -63,7 +63,8 @@ fn keys_in(text: &str) -> Vec<u64> {
 async fn scsi(words: &[&str]) -> Result<Result<String, (i32, String)>> {
     for _ in 0..ATTEMPTS {
         let output = program::run(Command::new(words[0]).args(&words[1..]), "", PROGRAM_TIMEOUT).await;
-        let output = output.map_err(anyhow::Error::msg).context(format!("{} of sg3-utils", words[0]))?;
+        let output =
+            output.map_err(anyhow::Error::msg).context(format!("cannot run {}: {GUIDE}", words[0]))?;
         match output.status.code() {
             Some(0) => return Ok(Ok(String::from_utf8_lossy(&output.stdout).into())),
             Some(UNIT_ATTENTION) => {}
@@ -79,12 +80,25 @@ async fn scsi(words: &[&str]) -> Result<Result<String, (i32, String)>> {
 }
 
 /// One SCSI disk.
-#[derive(Debug)]
-pub(super) struct Lun(String);
+#[derive(Debug, PartialEq)]
+pub(super) enum Lun {
+    Single(String),
+    /// A device of multipathd. The key has to be registered on each path, also on one that returns later.
+    Multipath(String),
+}
 
 impl Lun {
+    fn path(&self) -> &str {
+        let (Self::Single(path) | Self::Multipath(path)) = self;
+        path
+    }
+
     async fn try_persist(&self, words: &[&str]) -> Result<Result<String, (i32, String)>> {
-        scsi(&[&["sg_persist", "--no-inquiry"], words, &[&self.0]].concat()).await
+        let program: &[&str] = match self {
+            Self::Multipath(_) if words[0] == "--out" => &["mpathpersist"],
+            _ => &["sg_persist", "--no-inquiry"],
+        };
+        scsi(&[program, words, &[self.path()]].concat()).await
     }
 
     async fn persist(&self, words: &[&str]) -> Result<String> {
@@ -93,7 +107,7 @@ impl Lun {
 
     async fn keys(&self) -> Result<Vec<u64>> {
         let keys = self.persist(&["--in", "--read-keys"]).await;
-        Ok(keys_in(&keys.context(format!("{} has no persistent reservations: {GUIDE}", self.0))?))
+        Ok(keys_in(&keys.context(format!("{} has no persistent reservations: {GUIDE}", self.path()))?))
     }
 
     async fn reserved_by(&self) -> Result<Option<u64>> {
@@ -144,18 +158,18 @@ impl Lun {
         // A reset of the logical unit aborts all commands too, and keeps the reservation. An earlier attempt
         // may have ended between the two steps, so the reset does not depend on a preempted key.
         if !has_aborted && !is_mounted {
-            run(&["sg_reset", "--device", "--no-esc", &self.0]).await?;
+            run(&["sg_reset", "--device", "--no-esc", self.path()]).await?;
         }
         if self.reserved_by().await?.is_none() {
             self.persist(&["--out", "--reserve", &own, REGISTRANTS_ONLY]).await?;
         }
-        ensure!(self.reserved_by().await? == Some(key), "{} has not accepted the reservation", self.0);
+        ensure!(self.reserved_by().await? == Some(key), "{} has not accepted the reservation", self.path());
         Ok(())
     }
 
     /// Fails unless the disk is the one that `holder` has reserved, and rejects this machine's writes.
     async fn require_shut_out(&self, holder: Option<u64>) -> Result<()> {
-        let (disk, found) = (&self.0, self.reserved_by().await?);
+        let (disk, found) = (self.path(), self.reserved_by().await?);
         ensure!(
             found.is_some() && (holder.is_none() || found == holder),
             "the other file server has no reservation on {disk}: map the same disk to both servers, or drain that server to renew it"
@@ -176,18 +190,27 @@ pub(super) struct SharedDisk {
     path: String,
 }
 
-/// Returns the disks in the output of `lsblk --inverse --raw --output NAME,TYPE,RO`.
-fn luns_in(listed: &str) -> Result<Vec<Lun>> {
-    let mut disks = Vec::new();
+/// Returns the disk in the output of `lsblk --inverse --raw --output NAME,TYPE,RO` for one device.
+fn lun_in(listed: &str) -> Result<Lun> {
     for line in listed.lines() {
         match line.split(' ').collect::<Vec<_>>()[..] {
             [name, _, "1"] => bail!("{name} is read-only on this machine"),
-            [name, "disk", _] if !disks.contains(&name) => disks.push(name),
-            [_, "disk" | "part" | "lvm", _] => {}
-            _ => bail!("Holdfast cannot reserve a disk below this kind of device ({line}): {GUIDE}"),
+            [name, "disk", _] => return Ok(Lun::Single(name.to_owned())),
+            [name, "mpath", _] => return Ok(Lun::Multipath(name.to_owned())),
+            [_, "part", _] => {}
+            _ => break,
         }
     }
-    Ok(disks.into_iter().map(|name| Lun(name.to_owned())).collect())
+    bail!("Holdfast cannot reserve a disk below this kind of device ({}): {GUIDE}", listed.trim())
+}
+
+/// Without this setting, multipathd would not register the key on a path that returns, and the holder's own
+/// writes would fail there.
+async fn require_reservation_key_file() -> Result<()> {
+    let settings = run(&["multipathd", "show", "config", "local"]).await?;
+    let is_set = |line: &str| line.replace('"', "").split_whitespace().eq(["reservation_key", "file"]);
+    ensure!(settings.lines().any(is_set), "multipath.conf needs `reservation_key file`: {GUIDE}");
+    Ok(())
 }
 
 impl SharedDisk {
@@ -207,10 +230,26 @@ impl SharedDisk {
             Some(group) => run(&["vgs", "--readonly", "--noheadings", "--options", "pv_name", group]).await?,
             None => self.path.clone(),
         };
-        let mut words =
-            vec!["lsblk", "--inverse", "--raw", "--paths", "--noheadings", "--output", "NAME,TYPE,RO"];
-        words.extend(devices.split_whitespace());
-        luns_in(&run(&words).await.context(format!("this machine lacks {}: {GUIDE}", self.path))?)
+        let mut luns = Vec::new();
+        for device in devices.split_whitespace() {
+            let words = [
+                "lsblk",
+                "--inverse",
+                "--raw",
+                "--paths",
+                "--noheadings",
+                "--output",
+                "NAME,TYPE,RO",
+                device,
+            ];
+            let lun = lun_in(&run(&words).await.context(format!("this machine lacks {device}: {GUIDE}"))?)?;
+            if matches!(lun, Lun::Multipath(_)) {
+                require_reservation_key_file().await?;
+            }
+            luns.extend((!luns.contains(&lun)).then_some(lun));
+        }
+        ensure!(!luns.is_empty(), "this machine has no disk of {}", self.path);
+        Ok(luns)
     }
 
     async fn activate(&self, option: &str) -> Result<()> {
@@ -226,7 +265,7 @@ impl SharedDisk {
             ensure!(
                 lun.keys().await?.is_empty(),
                 "{} is reserved, so another cluster may use it: {GUIDE}",
-                lun.0
+                lun.path()
             );
         }
         Ok(())
@@ -352,10 +391,11 @@ mod tests {
 
     #[test]
     fn a_device_that_hides_its_disks_is_refused() {
-        let luns = luns_in("/dev/sdb1 part 0\n/dev/sdb disk 0\n/dev/sdb2 part 0\n/dev/sdb disk 0\n").unwrap();
-        assert_eq!(Vec::from_iter(luns.iter().map(|lun| &*lun.0)), ["/dev/sdb"]);
-        for listed in ["/dev/md0 raid1 0\n/dev/sdb disk 0", "/dev/mapper/a mpath 0", "/dev/sdb disk 1"] {
-            assert!(luns_in(listed).is_err(), "{listed}");
+        assert_eq!(lun_in("/dev/sdb1 part 0\n/dev/sdb disk 0\n").unwrap(), Lun::Single("/dev/sdb".into()));
+        let paths = "/dev/mapper/a1 part 0\n/dev/mapper/a mpath 0\n/dev/sdb disk 0\n/dev/sdc disk 0\n";
+        assert_eq!(lun_in(paths).unwrap(), Lun::Multipath("/dev/mapper/a".into()));
+        for listed in ["/dev/md0 raid1 0\n/dev/sdb disk 0", "/dev/sdb disk 1", ""] {
+            assert!(lun_in(listed).is_err(), "{listed}");
         }
     }
 }

@@ -13,7 +13,7 @@ use super::file_system::uuid_of;
 use crate::config::{RootsInUse, SharesOnStorage, StorageConfig, StorageKind, VolumeConfig};
 
 /// How the links begin that name a disk by its hardware, best first.
-const STABLE_LINKS: [&str; 2] = ["/dev/disk/by-id/wwn-", "/dev/disk/by-id/scsi-"];
+const STABLE_LINKS: [&str; 3] = ["/dev/disk/by-id/dm-uuid-", "/dev/disk/by-id/wwn-", "/dev/disk/by-id/scsi-"];
 
 impl VolumeConfig {
     async fn of(mount: &Mount, device: String) -> Result<Self> {
