@@ -51,7 +51,8 @@ pub(super) fn try_on(guest: usize, script: &str) -> io::Result<String> {
     let mut shell =
         TcpStream::connect_timeout(&format!("{}:23", ADDRESSES[guest]).parse().unwrap(), wait::LIMIT)?;
     let mut output = String::new();
-    shell.set_read_timeout(Some(wait::LIMIT))?;
+    // `init` and `join` take minutes on an emulated processor.
+    shell.set_read_timeout(Some(3 * wait::LIMIT))?;
     shell.write_all(format!("(set -e\n{script}\n) </dev/null 2>&1; echo \" $?\"; exit\n").as_bytes())?;
     shell.read_to_string(&mut output)?;
     if output.ends_with(" 0\n") { Ok(output) } else { Err(io::Error::other(output)) }

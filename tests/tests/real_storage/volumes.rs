@@ -8,9 +8,9 @@ const PUBLIC: &str = "192.0.2.10";
 
 const IS_MOUNTED: &str = "mountpoint /srv/data";
 
-/// Makes the shared disk appear, by each of the target's portals.
+/// Makes the shared disk appear, by one path.
 const LOG_IN: &str = "modprobe -a iscsi_tcp sd_mod dm_mod dm_multipath; systemctl start iscsid
-    iscsiadm -m discovery -t sendtargets -p 192.0.2.1 --login
+    iscsiadm -m discovery -t sendtargets -p 192.0.2.1 -o new; iscsiadm -m node -p 192.0.2.1 --login
     until [ -e /dev/sda ]; do sleep 1; done; udevadm settle";
 
 /// A pair whose first guest has the volume.
@@ -32,12 +32,13 @@ impl<'a> Pair<'a> {
         on_both(&format!(
             "echo 'resource r0 {{
                  device /dev/drbd0; disk /dev/vda; meta-disk internal; net {{ ping-timeout 50; }}
-                 disk {{ fencing resource-and-stonith; }}
+                 disk {{ fencing resource-and-stonith; c-fill-target 1M; size 32M; }}
                  handlers {{ fence-peer \"/usr/sbin/holdfast volume fence-peer\"; }}
                  on files1 {{ address {one}:7789; }} on files2 {{ address {two}:7789; }} }}' >/etc/drbd.d/r0.res
-             drbdadm create-md r0; drbdadm up r0"
+             drbdadm create-md r0; drbdadm up r0; drbdadm wait-connect r0"
         ));
-        run(0, "drbdadm primary --force r0; mkfs.ext4 -q /dev/drbd0; mount --mkdir /dev/drbd0 /srv/data");
+        run(0, "drbdadm new-current-uuid --clear-bitmap r0; drbdadm primary r0");
+        run(0, "mkfs.ext4 -q /dev/drbd0; mount --mkdir /dev/drbd0 /srv/data");
         pair.start("drbd");
         pair
     }
@@ -47,8 +48,8 @@ impl<'a> Pair<'a> {
         let mut pair = Self::boot(site);
         let dir = site.dir().display();
         let socket = format!("env TGT_IPC_SOCKET={dir}/tgt");
-        let second = if is_multipath { ",portal=192.0.2.1:3261" } else { "" };
-        pair.guests.spawn(&format!("{socket} tgtd --foreground --iscsi portal=192.0.2.1:3260{second}"));
+        pair.guests.sh("ip address add 192.0.2.2/24 dev bridge");
+        pair.guests.spawn(&format!("{socket} tgtd --foreground --iscsi portal=0.0.0.0:3260"));
         pair.guests.sh(&format!(
             "truncate -s 400M {dir}/lun; admin() {{ {socket} tgtadm --lld iscsi --tid 1 \"$@\"; }}
              for _ in $(seq 100); do admin -m target -o new -T iqn.2027-01.test.example:files && break; sleep 0.1; done
@@ -56,7 +57,8 @@ impl<'a> Pair<'a> {
         ));
         pair.at_boot = match is_multipath {
             true => format!(
-                "{LOG_IN}; systemctl start multipathd; until [ -e /dev/mapper/mpatha ]; do sleep 1; done"
+                "{LOG_IN}; iscsiadm -m discovery -t sendtargets -p 192.0.2.2 -o new; iscsiadm -m node -p 192.0.2.2 --login
+                 systemctl start multipathd; until [ -e /dev/mapper/mpatha ]; do sleep 1; done"
             ),
             false => format!("systemctl mask --now multipathd multipathd.socket; {LOG_IN}"),
         };
