@@ -185,6 +185,11 @@ impl Driver for Arc<Volumes> {
         self.until_taken_from(node).await.map(|()| String::new())
     }
 
+    /// The handles wait for a slow mount.
+    fn patience(&self, _: NodeId) -> Duration {
+        device::STEP_TIMEOUT
+    }
+
     fn moves_volume(&self) -> bool {
         true
     }

@@ -1,12 +1,14 @@
 //! The interface of the block device below a volume, which lets only one machine write.
 
 use std::fmt::Debug;
+use std::time::Duration;
 
 use anyhow::Result;
 use async_trait::async_trait;
 use support::program::stdout_of;
 
-use crate::PROGRAM_TIMEOUT;
+/// How long a step may take. A mount after a crash replays the journal.
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Which replicas have all writes, as far as this machine sees now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,5 +60,5 @@ pub(super) trait Device: Debug + Send + Sync {
 
 /// Runs a program, and returns its output.
 pub(super) async fn run(words: &[&str]) -> Result<String> {
-    stdout_of(words, "", PROGRAM_TIMEOUT).await
+    stdout_of(words, "", STEP_TIMEOUT).await
 }

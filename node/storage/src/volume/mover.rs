@@ -140,6 +140,8 @@ impl Storage {
     /// Checks whether a failover would work. This is apart from the mover, so that it never delays one.
     async fn check_volumes_repeatedly(&self, volumes: &Volumes) {
         loop {
+            // A check in the middle of a takeover would fail, and take processor time from it.
+            drop(volumes.step.lock().await);
             let roles = |state: &State| Vec::from_iter(state.nodes().map(|(_, node)| node.volume));
             let (began, known) = (Instant::now(), volumes.replica.read(roles));
             let mut findings = self.about_file_ids();
