@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use harness::benchmark::TenFiles;
 use harness::machines::Machine;
+use harness::smb_client::Credentials;
 use tempfile::TempDir;
 
 use crate::moved_addresses::started_by;
@@ -178,14 +179,19 @@ fn only_the_clients_of_a_dead_node_wait_for_its_fence_before_their_negotiate() {
         for has_handle in [true, false] {
             let mut site = Site::start(&controller("HOST.bmc")).await;
             let cluster = &mut site.cluster.0;
-            let (client, _session, share) = new_client(cluster, 0).await;
+            let (_, _session, share) = new_client(cluster, 0).await;
             if has_handle {
                 open_durable(&share, "file").await;
             }
             site.machines[0].drop_packets(true);
             cluster.wait_until("the declaration", 1, |status| !status.nodes[0].up).await.unwrap();
-            let client = Client { request_timeout: wait::LIMIT, ..client };
-            client.connect(cluster.smb_address(1)).await.unwrap();
+            // The harness's client does not speak SMB 3.1.1. The share IPC$ passes no gate.
+            let server = cluster.smb_address(1);
+            let Credentials { user, password, .. } = cluster.credentials();
+            let mut smbclient = tokio::process::Command::new("smbclient");
+            smbclient.arg(format!("//{}/IPC$", server.ip())).arg(format!("--port={}", server.port()));
+            smbclient.args([&format!("--user={user}%{password}"), "--timeout=60", "--command=exit"]);
+            assert!(smbclient.status().await.unwrap().success());
             let log = fs::read_to_string(site.dir.path().join("log")).unwrap();
             assert_eq!(log.contains("off"), has_handle, "{log}");
         }
