@@ -3,6 +3,7 @@
 //! A [`Comparison`] is such a pair. Both servers run at the same time and get requests in turn, so other load
 //! on the machine affects them equally.
 
+mod drains;
 mod everyday;
 mod failover;
 mod idle;

@@ -12,6 +12,7 @@
 //!   one node down. `--programs` adds SQLite and git as workloads.
 //! - *Reclaims*: how long clients take to reclaim many handles after their node has died. The baseline is
 //!   the same reclaims on plain `smbd` after a lost connection.
+//! - *Drains*: how long the drain of a follower and of the leader keeps a client from its locked handles.
 //! - *Idle* and *soak*: how many bytes an idle cluster writes and sends, and how much memory a sidecar uses
 //!   after hours of work.
 //! - *Failover*: the client connects to the leader, which is then killed with SIGKILL. This is repeated many
@@ -165,6 +166,8 @@ enum Part {
     Deaths,
     /// Clients reclaim many handles. Runs only if it is selected.
     Reclaims,
+    /// Drains of a follower and of the leader. Runs only if it is selected.
+    Drains,
     /// What an idle node writes and sends. Runs only if it is selected.
     Idle,
     /// The memory usage of one sidecar during hours of work, while other nodes are killed repeatedly. Runs
@@ -175,7 +178,7 @@ enum Part {
 impl Arguments {
     fn wants(&self, part: Part) -> bool {
         match &self.only[..] {
-            [] => ![Part::Deaths, Part::Reclaims, Part::Idle, Part::Soak].contains(&part),
+            [] => ![Part::Deaths, Part::Reclaims, Part::Drains, Part::Idle, Part::Soak].contains(&part),
             only => only.contains(&part),
         }
     }
@@ -334,6 +337,9 @@ async fn measure_comparison(
             let name = if clients == 1 { "reclaims".to_owned() } else { format!("reclaims_of_{clients}") };
             figures[name] = reclaims(start().await?, arguments.handles, clients).await?;
         }
+    }
+    if arguments.wants(Part::Drains) && comparison.is_holdfast() {
+        figures["drains"] = drains(start().await?).await?;
     }
     let cluster = || comparison.cluster(program.clone(), tools.clone()).with_profile(profile);
     if arguments.wants(Part::Idle) {
@@ -610,6 +616,19 @@ async fn reclaims(mut pair: Pair, handles: u32, clients: u32) -> Result<Value, B
         "{handles} handles of {clients} client(s) are back after {with:.2} s, and on plain smbd after {without:.2} s: {ratio:.2}.\n"
     );
     Ok(json!({ "handles": handles, "seconds": { "without": without, "with": with }, "ratio": ratio }))
+}
+
+async fn drains(mut pair: Pair) -> Result<Value, Box<dyn Error>> {
+    println!("Seconds until a client has its locked handles back. The baseline only loses the connection.\n");
+    println!("    {:>8} {:>9} {:>9} {:>9}", "handles", "baseline", "follower", "leader");
+    let mut document = json!({});
+    for handles in [10, 1000] {
+        let [without, follower, leader] = pair.drains(handles).await?.map(|time| time.as_secs_f64());
+        println!("    {handles:>8} {without:>9.2} {follower:>9.2} {leader:>9.2}");
+        document[handles.to_string()] = json!({ "without": without, "follower": follower, "leader": leader });
+    }
+    println!();
+    Ok(document)
 }
 
 async fn idle(options: ClusterOptions) -> Result<Value, Box<dyn Error>> {

@@ -1,0 +1,78 @@
+//! Measures how long a drain keeps a client from its locked handles.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+
+use super::workload::open_many;
+use super::{Pair, Server};
+use crate::{samba::SHARE, smb_client::LockElement, workload::reclaim};
+
+/// The pause before the client tries again to connect.
+const RETRY_INTERVAL: Duration = Duration::from_millis(5);
+
+/// How long a client may be without its handles before the benchmark fails.
+const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
+
+impl Pair {
+    /// Measures the time until a client has reclaimed `handles` locked handles. The results are for the
+    /// baseline after a lost connection, for the drain of a follower, and for the drain of the leader.
+    ///
+    /// # Errors
+    /// If a handle does not come back.
+    pub async fn drains(&mut self, handles: u32) -> Result<[Duration; 3]> {
+        let [without, with] = &mut self.servers;
+        let lost_connection = without.interrupt(handles, false).await?;
+        Ok([lost_connection, with.interrupt(handles, false).await?, with.interrupt(handles, true).await?])
+    }
+}
+
+impl Server {
+    /// Drains the client's node, or breaks the client's connection if there is no Holdfast.
+    async fn interrupt(&mut self, handles: u32, leads: bool) -> Result<Duration> {
+        let (client, first) = (self.client(), self.node);
+        let (session, share) = self.cluster.connect(&client, first).await?;
+        let opens = open_many(&share, &self.dir_of(SHARE), &format!("drain-{handles}-{leads}"), handles).await?;
+        for open in &opens {
+            open.lock(&[LockElement::exclusive(0, 1)]).await?;
+        }
+        let has_holdfast = self.cluster.has_holdfast();
+        if has_holdfast {
+            self.node = self.cluster.next_file_server(first);
+            // The leadership follows the work, so it is placed only now.
+            self.cluster.lead(if leads { first } else { self.node }).await?;
+            self.cluster.wait_until_at_rest(first).await?;
+        }
+        let began_at = Instant::now();
+        let come_back = async {
+            if has_holdfast {
+                self.cluster.drain(first).await?;
+                session.ended().await;
+            } else {
+                self.cluster.smbd(first).lose_client(&session).await?;
+            }
+            let share = loop {
+                match self.cluster.connect(&client, self.node).await {
+                    Ok((_, share)) => break share,
+                    Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
+                }
+            };
+            let mut reclaimed = Vec::new();
+            for open in &opens {
+                reclaimed.push(reclaim(&share, open).await?);
+            }
+            anyhow::Ok(reclaimed)
+        };
+        let reclaimed = tokio::time::timeout(GIVE_UP_AFTER, come_back).await.context("no handles")??;
+        let time = began_at.elapsed();
+        // A successful unlock proves that the lock has come back too.
+        for open in reclaimed {
+            open.lock(&[LockElement::unlock(0, 1)]).await?;
+            open.close().await?;
+        }
+        if has_holdfast {
+            self.cluster.undrain(first).await?;
+        }
+        Ok(time)
+    }
+}
