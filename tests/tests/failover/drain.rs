@@ -294,6 +294,16 @@ async fn a_client_does_not_wait_at_a_node_that_has_not_got_the_share() {
     assert!(began.elapsed() < HELD_MAX, "it has waited for a node that serves no client");
 }
 
+/// A Mac unmounts its volume if a tree connect is refused.
+#[test(Samba, Long)]
+async fn a_client_waits_for_a_slow_drain() {
+    let cluster = cluster().await;
+    install_script(&cluster, 0, &format!("test $1 != draining || sleep {}", HELD_MAX.as_secs() + 3));
+    let (_session, _share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
+    cluster.drain(0).await.unwrap();
+    connect_to_share(&cluster, &Client::new(cluster.credentials()), 1, SHARE).await.unwrap();
+}
+
 /// A client moves to another node, releases a lock there, and moves back. The first node must not bring back
 /// the released lock.
 #[test(Samba, Long)]

@@ -429,7 +429,8 @@ impl Held {
                 (!could_serve).then(|| self.waiting.take().unwrap_or_else(|| waiting_clients.begin()));
             let loses_clients = fewest_opens.is_some_and(|fewest| opens < fewest);
             fewest_opens = Some(opens.min(fewest_opens.unwrap_or(opens)));
-            let held_max = if is_up { HELD_MAX } else { HELD_IN_FAILOVER_MAX };
+            // A drained node gives the share up, but its hooks and its many opens can take a while.
+            let held_max = if is_up && !is_drained { HELD_MAX } else { HELD_IN_FAILOVER_MAX };
             if self.since.elapsed() >= held_max {
                 return if is_up { GateDecision::ServedBy(owner) } else { GateDecision::Undecided };
             }
