@@ -4,9 +4,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
-use super::workload::open_many;
-use super::{Pair, Server};
-use crate::{samba::SHARE, smb_client::LockElement, workload::reclaim};
+use super::Server;
+use crate::{
+    cluster::ClusterOptions,
+    smb_client::{CreateRequest, LockElement},
+    workload::reclaim,
+};
 
 /// The pause before the client tries again to connect.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
@@ -14,14 +17,27 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// How long a client may be without its handles before the benchmark fails.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
 
-impl Pair {
+/// A cluster and its baseline. Dropping this value stops them.
+#[derive(Debug)]
+pub struct Drains {
+    without: Server,
+    with: Server,
+}
+
+impl Drains {
+    /// Starts both.
+    pub async fn start(options: ClusterOptions) -> Result<Self> {
+        let plain = ClusterOptions { smbd: options.smbd.clone().without_posix_locking(), ..options.clone() };
+        Ok(Self { without: Server::control(plain).await?, with: Server::start(options).await? })
+    }
+
     /// Measures the time until a client has reclaimed `handles` locked handles. The results are for the
     /// baseline after a lost connection, for the drain of a follower, and for the drain of the leader.
     ///
     /// # Errors
     /// If a handle does not come back.
-    pub async fn drains(&mut self, handles: u32) -> Result<[Duration; 3]> {
-        let [without, with] = &mut self.servers;
+    pub async fn measure(&mut self, handles: u32) -> Result<[Duration; 3]> {
+        let Self { without, with } = self;
         let lost_connection = without.interrupt(handles, false).await?;
         Ok([lost_connection, with.interrupt(handles, false).await?, with.interrupt(handles, true).await?])
     }
@@ -32,9 +48,11 @@ impl Server {
     async fn interrupt(&mut self, handles: u32, leads: bool) -> Result<Duration> {
         let (client, first) = (self.client(), self.node);
         let (session, share) = self.cluster.connect(&client, first).await?;
-        let opens = open_many(&share, &self.dir_of(SHARE), &format!("drain-{handles}-{leads}"), handles).await?;
-        for open in &opens {
+        let mut opens = Vec::new();
+        for number in 0..handles {
+            let open = share.create(CreateRequest::durable_v2_with_lease(format!("file-{number}"))).await?;
             open.lock(&[LockElement::exclusive(0, 1)]).await?;
+            opens.push(open);
         }
         let has_holdfast = self.cluster.has_holdfast();
         if has_holdfast {

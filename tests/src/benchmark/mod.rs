@@ -28,6 +28,7 @@ use crate::{
     smb_client::{Client, CreateRequest, Tree},
 };
 
+pub use drains::Drains;
 pub use everyday::{Cost, EverydayBenchmark};
 pub use failover::{FailoverBenchmark, Fault, TrialResult};
 pub use idle::IdleDay;

@@ -42,7 +42,7 @@ use serde_json::{Value, json};
 
 use crate::{
     benchmark::{
-        Commits, Comparison, Cost, EverydayBenchmark, FailoverBenchmark, Fault, IdleDay, Pair, Peers,
+        Commits, Comparison, Cost, Drains, EverydayBenchmark, FailoverBenchmark, Fault, IdleDay, Pair, Peers,
         SHARED_FILE_WORK, TenFiles, WORKERS, Workload,
     },
     cluster::{Cluster, ClusterOptions, Disks},
@@ -338,10 +338,10 @@ async fn measure_comparison(
             figures[name] = reclaims(start().await?, arguments.handles, clients).await?;
         }
     }
-    if arguments.wants(Part::Drains) && comparison.is_holdfast() {
-        figures["drains"] = drains(start().await?).await?;
-    }
     let cluster = || comparison.cluster(program.clone(), tools.clone()).with_profile(profile);
+    if arguments.wants(Part::Drains) && comparison.is_holdfast() {
+        figures["drains"] = drains(cluster()).await?;
+    }
     if arguments.wants(Part::Idle) {
         figures["idle"] = idle(cluster()).await?;
     }
@@ -618,12 +618,13 @@ async fn reclaims(mut pair: Pair, handles: u32, clients: u32) -> Result<Value, B
     Ok(json!({ "handles": handles, "seconds": { "without": without, "with": with }, "ratio": ratio }))
 }
 
-async fn drains(mut pair: Pair) -> Result<Value, Box<dyn Error>> {
+async fn drains(options: ClusterOptions) -> Result<Value, Box<dyn Error>> {
+    let mut drains = Drains::start(options).await?;
     println!("Seconds until a client has its locked handles back. The baseline only loses the connection.\n");
     println!("    {:>8} {:>9} {:>9} {:>9}", "handles", "baseline", "follower", "leader");
     let mut document = json!({});
     for handles in [10, 1000] {
-        let [without, follower, leader] = pair.drains(handles).await?.map(|time| time.as_secs_f64());
+        let [without, follower, leader] = drains.measure(handles).await?.map(|time| time.as_secs_f64());
         println!("    {handles:>8} {without:>9.2} {follower:>9.2} {leader:>9.2}");
         document[handles.to_string()] = json!({ "without": without, "follower": follower, "leader": leader });
     }
