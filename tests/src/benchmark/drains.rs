@@ -14,6 +14,9 @@ use crate::{
 /// The pause before the client tries again to connect.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
+/// The longest leader lease of any profile.
+const LEASE_MAX: Duration = Duration::from_secs(1);
+
 /// How long a client may be without its handles before the benchmark fails.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
 
@@ -59,6 +62,7 @@ impl Server {
             self.node = self.cluster.next_file_server(first);
             // The leadership follows the work, so it is placed only now.
             self.cluster.lead(if leads { first } else { self.node }).await?;
+            wait::let_pass("the former leader's lease, which delays a second hand-over", LEASE_MAX).await;
             self.cluster.wait_until_at_rest(first).await?;
         }
         let began_at = Instant::now();
@@ -89,7 +93,11 @@ impl Server {
             open.close().await?;
         }
         if has_holdfast {
+            // A drain ends the node's Samba, and here no systemd starts it again.
+            self.cluster.kill_smbd(first)?;
+            self.cluster.kill_clusterd(first);
             self.cluster.undrain(first).await?;
+            self.cluster.start_all().await?;
         }
         Ok(time)
     }
