@@ -354,10 +354,12 @@ async fn every_command_answers_its_question() {
 
     assert_eq!(operator.ask_json(&cluster, 0, "quorum check", &[])[0]["has_quorum"], true);
     // These commands must be refused, because the two remaining nodes still form a quorum. quorum.rs tests
-    // them without a quorum.
+    // them without a quorum. The last two need a volume, which real_storage/volumes.rs has.
     for (verb, arguments, refusal) in [
         ("quorum force", &["--others-are-off"][..], "a quorum is reachable"),
         ("quorum restore", &[][..], "does not serve alone by force"),
+        ("volume force", &["--other-is-off"][..], "lists no volumes"),
+        ("volume fence-peer", &[][..], "lists no volumes"),
     ] {
         let refused = operator.run(verb, &[arguments, &["--config", &config]].concat());
         assert_says(&text(&refused.stderr), &[refusal]);
