@@ -83,10 +83,6 @@ pub async fn volumes_under(
         }
     }
     ensure!(
-        replicated.is_empty() || shared.is_empty(),
-        "some shares are on DRBD, and others on a shared disk"
-    );
-    ensure!(
         wanted != Some(StorageKind::SharedDisk) || !shared.is_empty(),
         "no share is on a disk of its own: mount the shared disk first"
     );
