@@ -180,7 +180,7 @@ impl Driver for Arc<Volumes> {
         if !self.is_holder() || !self.agents.can_fence(node) {
             return Err(error);
         }
-        warn!(node_id = %node, error = format!("{error:#}"), "cannot take the volume; switching its last holder off");
+        warn!(node_id = %node, error = format!("{error:#}"), "cannot take over the volume; fencing its previous holder with its fence agent");
         self.agents.fence(replica, node).await?;
         self.until_taken_from(node).await.map(|()| String::new())
     }

@@ -162,7 +162,7 @@ impl Interface {
             if address.is_ipv4() {
                 self.promote_secondaries()?;
             }
-            warn!(%address, "removing another node's public address; remove it from the network's configuration");
+            warn!(%address, "removing a static copy of another node's public address; delete it from this machine's network configuration");
             Self::run_ip(&[&["address", "flush"][..], &selected].concat()).await?;
         }
         Ok(())

@@ -240,7 +240,7 @@ impl Volumes {
                 seal(&volume.mount).await
             };
             if let Err(error) = sealed.await {
-                warn!(mount = volume.mount, %error, "programs can write there while the volume is not mounted");
+                warn!(mount = volume.mount, %error, "cannot write-protect the empty mount point, so programs can write to the local disk there while the volume is unmounted");
             }
         }
     }
@@ -266,7 +266,7 @@ impl Volumes {
             self.bring_up().await?;
             return Err(error);
         }
-        info!(?from, "taking the volume");
+        info!(from_node_id = from.map(display), "taking over the volume");
         *self.unmountable_since.lock() = None;
         self.commit(role, VolumeChange::Take { has_replica: self.has_replica }).await
     }
@@ -311,7 +311,11 @@ impl Volumes {
             && (found.here || found.elsewhere)
             && (!is_recorded || found.here != role.is_current)
         {
-            info!(found.here, found.elsewhere, "recording which replicas are current");
+            info!(
+                local_up_to_date = found.here,
+                peer_up_to_date = found.elsewhere,
+                "recording DRBD's disk states in the cluster"
+            );
             self.commit(role, VolumeChange::Replicate { here: found.here, elsewhere: found.elsewhere })
                 .await?;
         }
@@ -376,7 +380,7 @@ impl Volumes {
             failure: Some(format!("{error:#}").into()),
             output: "".into(),
         };
-        warn!(%error, "drain aborted; this node accepts clients again");
+        warn!(%error, "drain aborted because the volume cannot be released; this node accepts clients again");
         self.replica.propose_until_answered(Command::ReportHook(report)).await;
         self.replica.propose_until_answered(Command::UndrainNode { node }).await;
     }
@@ -390,7 +394,9 @@ impl Volumes {
         if !is_in_use {
             return Ok(());
         }
-        warn!("another node has taken the volume; ending its use here");
+        warn!(
+            "another node has taken over the volume; killing the processes that use it here, and unmounting it"
+        );
         self.kill_users().await?;
         for (_, device) in &self.all {
             device.fail_io().await?;
