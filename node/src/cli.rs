@@ -35,6 +35,7 @@ mod nodes;
 mod output;
 mod pki;
 mod preflight;
+mod prompt;
 mod query;
 mod quorum;
 mod ready;

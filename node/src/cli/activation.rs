@@ -563,7 +563,6 @@ fn confirms(question: &str) -> io::Result<bool> {
     if !is_interactive() {
         return Ok(false);
     }
-    eprint!("\n{question} [y/N] ");
-    let answer = io::stdin().lines().next().transpose()?.unwrap_or_default();
-    Ok(matches!(&*answer.trim().to_lowercase(), "y" | "yes"))
+    let answer = super::prompt::ask(&format!("\n{question} [y/N] "))?;
+    Ok(matches!(&*answer.to_lowercase(), "y" | "yes"))
 }

@@ -1,6 +1,5 @@
 //! `holdfast init`: makes this file server the first node of a new cluster.
 
-use std::io;
 use std::net::IpAddr;
 
 use anyhow::{Context, bail, ensure};
@@ -344,15 +343,14 @@ fn choose<T: ValueEnum>(question: &str, proposed: Option<T>) -> anyhow::Result<T
     for (number, value) in (1..).zip(T::value_variants().iter().filter_map(T::to_possible_value)) {
         eprintln!("  {number}  {:<14}  {}", value.get_name(), value.get_help().cloned().unwrap_or_default());
     }
-    match &proposed {
-        Some(value) => eprint!("\nNumber, or Enter for {}, which fits this site: ", name_of(value)),
-        None => eprint!("\nNumber: "),
-    }
-    let answer = io::stdin().lines().next().transpose()?.unwrap_or_default();
-    let number = answer.trim().parse::<usize>().ok();
+    let answer = super::prompt::ask(&match &proposed {
+        Some(value) => format!("\nNumber, or Enter for {}, which fits this site: ", name_of(value)),
+        None => "\nNumber: ".to_owned(),
+    })?;
+    let number = answer.parse::<usize>().ok();
     let chosen = number.and_then(|number| T::value_variants().get(number.checked_sub(1)?));
     chosen
         .cloned()
-        .or(proposed.filter(|_| answer.trim().is_empty()))
+        .or(proposed.filter(|_| answer.is_empty()))
         .context("that is none of the numbers, so nothing was written")
 }

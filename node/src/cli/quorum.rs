@@ -1,9 +1,8 @@
 //! `holdfast quorum`: checks the quorum, forces one node to serve without it, and later restores it.
 
-use std::io;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use clap::Subcommand;
 use proto::pb::ops::v1::{CheckQuorumRequest, ForceQuorumRequest, RestoreQuorumRequest};
 use serde_json::json;
@@ -11,6 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
 use super::connect::{Connection, ask};
+use super::prompt;
 use super::query::Query;
 
 /// The timeout for each of the two waits in `holdfast quorum force`. The command first waits for the node to
@@ -79,10 +79,7 @@ fn force(query: &Query, others_are_off: bool) -> anyhow::Result<()> {
     })?;
     eprintln!("{CONDITIONS}");
     if !others_are_off {
-        eprint!("Type \"force\" to let node {} serve alone: ", before.node_id);
-        let mut answer = String::new();
-        io::stdin().read_line(&mut answer)?;
-        ensure!(answer.trim() == "force", "not confirmed, so nothing was changed");
+        prompt::confirm_force(&format!("let node {} serve alone", before.node_id))?;
     }
     query.ask(async |connection| request_force(connection, false).await)?;
     let leads = async {

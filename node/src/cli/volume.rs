@@ -1,9 +1,8 @@
 //! `holdfast volume`: DRBD's fence handler, and the way out if the current replica is lost.
 
-use std::io;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use clap::Subcommand;
 use daemon::config::Config;
 use proto::pb::ops::v1::{ForceVolumeRequest, OutdateReplicaRequest};
@@ -12,6 +11,7 @@ use tokio::time::sleep;
 use tonic::Code;
 
 use super::connect::{Target, ask};
+use super::prompt;
 use super::query::Query;
 
 /// The exit code by which DRBD learns that its peer is outdated. Any unknown code keeps its I/O frozen.
@@ -50,9 +50,7 @@ pub(super) fn run(volume: &Volume) -> anyhow::Result<()> {
         Volume::Force { query, other_is_off } => {
             eprintln!("{CONDITIONS}");
             if !other_is_off {
-                eprint!("Type \"force\" to give the volume to this server: ");
-                let answer = io::stdin().lines().next().transpose()?.unwrap_or_default();
-                ensure!(answer.trim() == "force", "not confirmed, so nothing was changed");
+                prompt::confirm_force("give the volume to this server")?;
             }
             query.ask(async |node| node.answer(node.ops().force_volume(ForceVolumeRequest {}).await))?;
             query.print([json!({ "forced": true })], "this server has the volume: see `holdfast status`")

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use statedb::{
-    ClusterVersion, Command, DrainCause, HookReport, NodeId, State, StorageState, VolumeChange, VolumeRole,
+    ClusterVersion, Command, DrainCause, HookReport, Node, NodeId, State, StorageState, VolumeChange,
+    VolumeRole,
 };
 use support::health_warning::Topic;
 use support::survey::Found;
@@ -35,10 +36,13 @@ const BUSY_MAX: Duration = Duration::from_secs(5);
 /// How long the holder tries to mount a volume before it leaves it to another node.
 const UNMOUNTABLE_MAX: Duration = Duration::from_secs(10);
 
+const OUTDATED: &str = "its replica is outdated: start the other file server; if that one is lost for good, \
+    `holdfast volume force` discards the writes that only it has";
+
 /// What this node has to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Task {
-    /// It holds the volume, and needs it.
+    /// It holds the volume, and needs it for its clients or to shut the last holder out.
     Serve,
     /// It holds the volume, and has no SMB service. No other node could use it either.
     Keep,
@@ -116,14 +120,19 @@ impl Storage {
             volumes.unmountable_since.lock().is_some_and(|it| it.elapsed() >= UNMOUNTABLE_MAX);
         replica.read(|state| {
             let has_successor = has_successor(state, here);
+            // After a power cut of both servers, `smbd` can start only when the fence has ended. So a fence
+            // must not wait for it.
+            let is_fencing = state.awaiting_fence().any(|dead| dead.node != here) && !is_leaving;
+            let may_take = can_take(state, here) || (is_fencing && is_candidate(state, here));
             match holder {
                 Some(holder) if holder == here => match state.is_service_up(here) {
                     _ if is_empty || (is_unmountable && has_successor) => Task::GiveUp,
                     true => Task::Serve,
+                    false if is_fencing => Task::Serve,
                     false if is_leaving || has_successor => Task::GiveUp,
                     false => Task::Keep,
                 },
-                _ if is_leaving || !can_take(state, here) => Task::StandBy(holder),
+                _ if is_leaving || !may_take => Task::StandBy(holder),
                 // Let the other node try first.
                 None if is_unmountable && has_successor && volumes.has_just_given_up() => Task::StandBy(None),
                 None => Task::Take(None),
@@ -158,10 +167,12 @@ impl Storage {
     }
 }
 
+fn is_candidate(state: &State, node: NodeId) -> bool {
+    state.storage(node).is_some() && !state.is_drained(node) && !state.is_remote(node)
+}
+
 fn can_take(state: &State, node: NodeId) -> bool {
-    state.node(node).is_some_and(|it| it.can_serve() && it.storage.is_some())
-        && !state.is_drained(node)
-        && !state.is_remote(node)
+    is_candidate(state, node) && state.node(node).is_some_and(Node::can_serve)
 }
 
 /// Whether a node other than `here` could use the volumes.
@@ -252,10 +263,7 @@ impl Volumes {
         }
         let is_outdated = self.replica.read(|state| state.has_outdated_replica(self.replica.id()));
         let prepared = async {
-            ensure!(
-                !is_outdated,
-                "its replica is outdated: start the other server, or see docs/operating/drbd.md"
-            );
+            ensure!(!is_outdated, OUTDATED);
             for (_, device) in &self.all {
                 device.prepare(from.is_some(), role.is_current).await?;
             }
@@ -408,6 +416,12 @@ impl Volumes {
     async fn check(&self) -> Result<Vec<String>> {
         let here = self.replica.id();
         let holder = self.holder().filter(|holder| *holder != here && self.replica.runs_service(*holder));
+        let (is_outdated, current) = self.replica.read(|state| {
+            let current = state.nodes().find(|(_, node)| node.volume.is_current).map(|(id, _)| id);
+            (state.has_outdated_replica(here), current)
+        });
+        // No resynchronisation will come.
+        ensure!(!is_outdated || current.is_some_and(|it| self.replica.is_reachable(it)), OUTDATED);
         let (mut warnings, mut has_other_users) = (Vec::new(), false);
         for (volume, device) in &self.all {
             if *self.is_mounted.borrow() {
@@ -416,7 +430,6 @@ impl Volumes {
             warnings.extend(device.check(holder.map(|holder| self.tenure_of(holder))).await?);
         }
         self.has_other_users.store(has_other_users, Ordering::Relaxed);
-        let is_outdated = self.replica.read(|state| state.has_outdated_replica(here));
         ensure!(!is_outdated, "the cluster has not recorded yet that its replica is current");
         Ok(warnings)
     }

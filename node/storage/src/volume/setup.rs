@@ -70,6 +70,11 @@ pub async fn volumes_under(
     let (mut replicated, mut shared) = (Vec::new(), Vec::new());
     for mount in found.iter().filter(|mount| mount.is_local_disk()) {
         if mount.source.starts_with("/dev/drbd") {
+            ensure!(
+                wanted != Some(StorageKind::SharedDisk),
+                "{} is on DRBD, which a reservation does not fence: keep all shares on one kind of storage",
+                mount.point
+            );
             let drbd = Drbd::new(&mount.source);
             if may_be(StorageKind::Drbd) && drbd.has_own_handler().await.unwrap_or_default() {
                 drbd.require_safe_configuration().await?;
