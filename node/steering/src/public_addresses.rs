@@ -20,7 +20,7 @@
 //! the addresses gather at its serving node instead.
 //!
 //! The sidecar gives each address a short lifetime in the kernel, so it expires on a node that has lost its
-//! sidecar. While `smbd` waits for its lease, the node keeps its IPv4 addresses, so that its kernel goes on
+//! sidecar. While `smbd` waits for its lease, the node keeps its addresses, so that its kernel goes on
 //! acknowledging the clients' segments. It drops one as soon as another machine answers for it. The overlap
 //! is safe: the old node's `smbd` is silent, and the new node announces the address until the old one must
 //! have given up. A permanent copy of another node's address is removed.
@@ -41,6 +41,7 @@ use std::time::{Duration, Instant};
 
 use cluster::replica::Replica;
 use cluster::service_lease::{LeaseInstant, ServiceLease};
+use futures::{StreamExt, stream};
 use prometheus_client::registry::Registry;
 use statedb::{Arbiter, Command, NodeId, Owner, ShareName, State};
 use support::health_warning::HealthWarning;
@@ -105,6 +106,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The same while `smbd` waits for its lease, because another node may take its addresses.
 const PAUSED_PROBE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How many addresses are probed at once. Each takes a thread.
+const PROBES_MAX: usize = 8;
 
 /// The interval at which this node looks for an address that has no clients and could be handed over. The
 /// address goes to its preferred node, or to a node with fewer addresses. Each attempt may have to read all
@@ -385,7 +389,7 @@ impl OwnAddresses {
         let is_paused = self.is_paused();
         if is_paused && !*is_withdrawn {
             let is_kept = |(address, held): &(&IpAddr, &Held)| {
-                address.is_ipv4() && held.duplicate.is_none() && list.iter().any(|it| it.address == **address)
+                held.duplicate.is_none() && list.iter().any(|it| it.address == **address)
             };
             wanted.extend(held.iter().filter(is_kept).map(|(address, _)| *address));
         }
@@ -521,7 +525,7 @@ impl OwnAddresses {
         self.settled.borrow().clone()
     }
 
-    /// Periodically probes for duplicates of this node's IPv4 addresses.
+    /// Periodically looks for duplicates of this node's addresses.
     async fn look_for_duplicates(&self) -> Infallible {
         loop {
             let began = Instant::now();
@@ -530,23 +534,26 @@ impl OwnAddresses {
                 sleep(EXTEND_INTERVAL).await;
             }
             let held = Vec::from_iter(self.machine.lock().await.held.keys().copied());
-            for address in if self.is_paused() { held } else { self.settled() } {
-                let IpAddr::V4(ip) = address else { continue };
-                let interface =
-                    self.machine.lock().await.held.get(&address).and_then(|held| held.interface.clone());
-                let Some(interface) = interface else { continue };
-                let find = move || other_machines::find(ip, &interface);
-                // Ignore a failed ARP probe. Announcing the address fails for the same reason, and already
-                // raises a warning.
-                let Ok(found) = os::run_blocking(find).await else { continue };
-                let duplicate = found.map(|other| {
-                    let other = other_machines::text(other);
-                    format!("clients may reach another machine at the public address {address}, because the one with the hardware address {other} has it, too: remove it there")
-                });
-                if let Some(held) = self.machine.lock().await.held.get_mut(&address) {
-                    held.duplicate = duplicate;
-                }
-            }
+            let addresses = if self.is_paused() { held } else { self.settled() };
+            let look = |address| self.look_for_duplicate(address);
+            stream::iter(addresses).for_each_concurrent(PROBES_MAX, look).await;
+        }
+    }
+
+    async fn look_for_duplicate(&self, address: IpAddr) {
+        let interface = self.machine.lock().await.held.get(&address).and_then(|held| held.interface.clone());
+        let Some(interface) = interface else { return };
+        // Ignore a failed probe. Announcing the address fails for the same reason, and already raises a
+        // warning.
+        let Ok(found) = os::run_blocking(move || other_machines::find(address, &interface)).await else {
+            return;
+        };
+        let duplicate = found.map(|other| {
+            let other = other_machines::text(other);
+            format!("clients may reach another machine at the public address {address}, because the one with the hardware address {other} has it, too: remove it there")
+        });
+        if let Some(held) = self.machine.lock().await.held.get_mut(&address) {
+            held.duplicate = duplicate;
         }
     }
 

@@ -23,6 +23,9 @@ const ALL_NODES: (HardwareAddress, Ipv6Addr) =
 /// The hop limit that proves that a packet has not passed a router (RFC 4861, 7.1).
 const HOPS_OF_NEIGHBOURS: u8 = 255;
 
+/// The header of the Target Link-Layer Address option: its type, and its length in units of 8 bytes.
+pub(super) const TARGET_LINK_LAYER_ADDRESS: [u8; 2] = [2, 1];
+
 /// Announces a local address once. Does nothing on an interface without a hardware address.
 pub(super) fn announce(address: IpAddr, interface: &Interface) -> io::Result<()> {
     let Some((link, own)) = interface.link.as_ref().and_then(|link| Some((link, link.addr()?))) else {
@@ -59,9 +62,6 @@ fn packet(address: IpAddr, own: HardwareAddress) -> io::Result<Vec<u8>> {
     match address {
         IpAddr::V4(ip) => arp_request(own, ip, ip),
         IpAddr::V6(ip) => {
-            /// The header of the Target Link-Layer Address option: its type, and its length in units of 8
-            /// bytes.
-            const TARGET_LINK_LAYER_ADDRESS: [u8; 2] = [2, 1];
             let header = NeighborAdvertisementHeader { router: false, solicited: false, r#override: true };
             let payload = [&ip.octets()[..], &TARGET_LINK_LAYER_ADDRESS, &own].concat();
             let (to, group) = ALL_NODES;

@@ -299,7 +299,8 @@ pub async fn check_is_unused(address: IpAddr, interface: Interface) -> anyhow::R
     // If the probe cannot be sent, assume that the address is free. Announcing the address will fail for the
     // same reason, and the status reports that failure.
     if let IpAddr::V4(address) = address
-        && let Ok(Some(other)) = os::run_blocking(move || other_machines::find(address, &interface)).await
+        && let Ok(Some(other)) =
+            os::run_blocking(move || other_machines::find(address.into(), &interface)).await
     {
         let other = other_machines::text(other);
         bail!("{address} is in use on the machine with the hardware address {other}: {ADVICE}");

@@ -1,40 +1,50 @@
-//! Detects a duplicate of a local IPv4 address by an ARP probe (RFC 5227, 2.1.1).
+//! Detects a duplicate of a local address: for IPv4 by an ARP probe (RFC 5227, 2.1.1).
 //!
-//! IPv6 addresses are not checked, because a probe would have side effects. The probe has the unspecified
-//! address as its source, so a machine with a duplicate address would answer by multicast. That answer would
-//! make all neighbours send their traffic for the address to that machine (RFC 4861, 7.2.4).
+//! For IPv6 it only listens, and so finds a machine that announces the address, as a new owner does. A probe
+//! would be answered by multicast, and that answer would make all neighbours send their traffic for the
+//! address to the other machine (RFC 4861, 7.2.4).
 
 use std::io::{self, ErrorKind, Read};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
-use etherparse::{ArpEthIpv4Packet, ArpPacketSlice, Ethernet2Header};
+use etherparse::{ArpEthIpv4Packet, ArpPacketSlice, Ethernet2Header, Icmpv6Slice, Icmpv6Type};
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{LinkAddr, bind};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::announce::{HardwareAddress, arp_request, send};
+use super::EXTEND_INTERVAL;
+use super::announce::{HardwareAddress, TARGET_LINK_LAYER_ADDRESS, arp_request, send};
 use super::interface::Interface;
 
 /// Timeout for an ARP reply, which normally takes under a millisecond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The size of the receive buffer, which has to hold an ARP packet with its Ethernet header and padding.
+/// The size of the receive buffer, which has to hold an ARP packet or a neighbour advertisement.
 const PACKET_LENGTH_MAX: usize = 64;
 
-/// The hardware address of another machine that has this address. Blocks for half a second if there is none.
-pub(super) fn find(address: Ipv4Addr, interface: &Interface) -> io::Result<Option<HardwareAddress>> {
+/// The hardware address of another machine that has this address. Blocks for up to 1.5 s if there is none.
+pub(super) fn find(address: IpAddr, interface: &Interface) -> io::Result<Option<HardwareAddress>> {
     let Some((link, own)) = interface.link.as_ref().and_then(|link| Some((link, link.addr()?))) else {
         return Ok(None);
     };
     // Collect this machine's hardware addresses, in order to ignore replies from its other interfaces.
     let all_own = getifaddrs()?.filter_map(|entry| entry.address?.as_link_addr()?.addr());
     let all_own: Vec<HardwareAddress> = all_own.collect();
-    let mut answers = arp_answers(link)?;
-    // The sender address is 0.0.0.0, so the probe updates no ARP cache.
-    send(&arp_request(own, Ipv4Addr::UNSPECIFIED, address)?, link)?;
-    let deadline = Instant::now() + RESPONSE_TIMEOUT;
+    let (mut answers, wait) = match address {
+        IpAddr::V4(ip) => {
+            let answers = arp_answers(link)?;
+            // The sender address is 0.0.0.0, so the probe updates no ARP cache.
+            send(&arp_request(own, Ipv4Addr::UNSPECIFIED, ip)?, link)?;
+            (answers, RESPONSE_TIMEOUT)
+        }
+        IpAddr::V6(_) => (
+            Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?,
+            EXTEND_INTERVAL + RESPONSE_TIMEOUT,
+        ),
+    };
+    let deadline = Instant::now() + wait;
     let mut packet = [0; PACKET_LENGTH_MAX];
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
@@ -49,7 +59,10 @@ pub(super) fn find(address: Ipv4Addr, interface: &Interface) -> io::Result<Optio
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => continue,
             Err(error) => return Err(error),
         };
-        let owner = arp_sender(address, &packet[..length]);
+        let owner = match address {
+            IpAddr::V4(ip) => arp_sender(ip, &packet[..length]),
+            IpAddr::V6(ip) => advertiser(ip, &packet[..length]),
+        };
         if let Some(other) = owner.filter(|owner| !all_own.contains(owner)) {
             return Ok(Some(other));
         }
@@ -74,6 +87,13 @@ fn arp_sender(ip: Ipv4Addr, packet: &[u8]) -> Option<HardwareAddress> {
     let arp = ArpPacketSlice::from_slice(packet.get(Ethernet2Header::LEN..)?).ok()?;
     let arp = ArpEthIpv4Packet::try_from(arp.to_packet()).ok()?;
     (arp.sender_ipv4 == ip.octets()).then_some(arp.sender_mac)
+}
+
+/// The sender's hardware address, if this ICMPv6 message announces `ip` as Holdfast does.
+fn advertiser(ip: Ipv6Addr, message: &[u8]) -> Option<HardwareAddress> {
+    let message = Icmpv6Slice::from_slice(message).ok()?;
+    let Icmpv6Type::NeighborAdvertisement(_) = message.icmp_type() else { return None };
+    message.payload().strip_prefix(&ip.octets())?.strip_prefix(&TARGET_LINK_LAYER_ADDRESS)?.try_into().ok()
 }
 
 #[cfg(test)]
@@ -118,7 +138,7 @@ mod tests {
         let look = |ip: Ipv4Addr| {
             let interface = Interface::of(&std::net::IpAddr::V4(ip).into(), &[])
                 .expect("it has an address in this network");
-            find(ip, &interface).expect("root may look")
+            find(ip.into(), &interface).expect("root may look")
         };
         assert_eq!(look(Ipv4Addr::new(192, 0, 2, 10)), None);
         assert!(look(Ipv4Addr::new(192, 0, 2, 11)).is_some());
