@@ -40,6 +40,15 @@ const INTERVAL_OF_WORKING_FENCE: Duration = Duration::from_secs(60);
 /// How often the findings about the mount points are renewed.
 const MOUNT_POINTS_INTERVAL: Duration = Duration::from_secs(15);
 
+/// The standby cannot mount a volume, so it proves its entry by comparing it with the holder's.
+const VOLUME: Kind = Kind {
+    topic: Topic::Fence,
+    what: "the volume",
+    advice: "copy [storage] volumes from the holdfast.toml of the active server, and restart holdfast",
+    is_of_shares: false,
+    is_complete: true,
+};
+
 impl Storage {
     /// Returns the current findings about fences and mounts, without accessing the storage.
     pub fn findings(&self) -> Vec<Finding> {
@@ -140,7 +149,12 @@ impl Storage {
         let findings = [of_driver.clone(), of_node].concat();
         let works = self.driver().is_some() && findings.iter().all(|found| Effect::of(found) == Effect::Note);
         let kind = self.config.as_ref().map_or("none".to_owned(), |config| config.kind.to_string());
-        let facts = vec![KIND.facts([("", kind)])];
+        let mut facts = vec![KIND.facts([("", kind)])];
+        facts.extend(self.config.as_ref().filter(|_| self.volumes.is_some()).map(|config| {
+            VOLUME.facts(config.volumes.iter().map(|it| {
+                (&it.mount, format!("device {}\nfile_system {}\nuuid {}", it.device, it.file_system, it.uuid))
+            }))
+        }));
         self.context.survey.set(Topic::Fence, Found { findings, facts, ..Found::default() });
         if works { INTERVAL_OF_WORKING_FENCE } else { INTERVAL }
     }

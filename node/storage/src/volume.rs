@@ -59,6 +59,11 @@ pub enum Refusal {
     Denied(String),
 }
 
+/// Marks an error after which another machine may still write to the volume.
+#[derive(Debug, Display)]
+#[display("it has no exclusive access")]
+struct NotAcquired;
+
 /// The volumes of the shares. They all move together.
 #[derive(Debug)]
 pub(crate) struct Volumes {
@@ -74,7 +79,7 @@ pub(crate) struct Volumes {
     /// Since when this node has failed to mount the volumes that it holds.
     unmountable_since: Mutex<Option<Instant>>,
     /// Why the mover's last step has failed.
-    failure: Mutex<Option<String>>,
+    failure: Mutex<Option<Arc<anyhow::Error>>>,
     /// When this node last showed, as the standby, that it could take the volumes.
     proved_at: Mutex<Option<Instant>>,
     /// Whether other programs than Samba have files of the volumes open.
@@ -160,11 +165,11 @@ impl Volumes {
     }
 
     /// Waits until the volumes are no longer with `node`, or the mover has failed to take them.
-    async fn until_taken_from(&self, node: NodeId) -> Result<()> {
+    async fn until_taken_from(&self, node: NodeId) -> Result<(), Arc<anyhow::Error>> {
         *self.failure.lock() = None;
         while self.holder() == Some(node) || (self.is_holder() && !*self.is_mounted.borrow()) {
-            if let Some(why) = self.failure.lock().clone() {
-                return Err(anyhow!(why));
+            if let Some(error) = self.failure.lock().clone() {
+                return Err(error);
             }
             sleep(PROGRESS_INTERVAL).await;
         }
@@ -175,14 +180,17 @@ impl Volumes {
 #[async_trait]
 impl Driver for Arc<Volumes> {
     async fn fence(&self, replica: &Replica, node: NodeId) -> Result<String> {
-        let Err(error) = self.until_taken_from(node).await else { return Ok(String::new()) };
-        // Switching the only current replica off would help nobody.
-        if !self.is_holder() || !self.agents.can_fence(node) {
-            return Err(error);
+        let mut taken = self.until_taken_from(node).await;
+        // The power is no cure for an outdated replica, or for a mount that fails.
+        if let Err(error) = &taken
+            && error.is::<NotAcquired>()
+            && self.agents.can_fence(node)
+        {
+            warn!(node_id = %node, error = format!("{error:#}"), "cannot take over the volume; fencing its previous holder with its fence agent");
+            self.agents.fence(replica, node).await?;
+            taken = self.until_taken_from(node).await;
         }
-        warn!(node_id = %node, error = format!("{error:#}"), "cannot take over the volume; fencing its previous holder with its fence agent");
-        self.agents.fence(replica, node).await?;
-        self.until_taken_from(node).await.map(|()| String::new())
+        taken.map(|()| String::new()).map_err(|error| anyhow!("{error:#}"))
     }
 
     /// The handles wait for a slow mount.

@@ -52,7 +52,7 @@ oneofs! {
     }
     VolumeChange = pb::change_volume::Change {
         empty: Release Forget;
-        one: Take { has_replica } = Take, Force { has_replica } = Force;
+        one: Take { has_replica } = Take, Force { has_replica } = Force, CatchUp { since } = CatchUp;
         message: Replicate = pb::Replicate { here, elsewhere }
     }
     DatabaseChange = pb::database_change::Change {

@@ -44,6 +44,12 @@ pub enum VolumeChange {
         /// Whether the other file server's does.
         elsewhere: bool,
     },
+    /// The node has seen DRBD end a resynchronisation while nobody holds the volume.
+    #[display("catch-up since={since}")]
+    CatchUp {
+        /// [`State::volume_changed_at`] from before the node looked.
+        since: u64,
+    },
     /// The node is no longer configured to move a volume.
     Forget,
 }
@@ -64,7 +70,13 @@ impl State {
     /// Whether Holdfast moves a volume in this cluster.
     #[must_use]
     pub fn moves_volume(&self) -> bool {
-        self.nodes().any(|(_, node)| node.volume.changed_at != 0)
+        self.volume_changed_at() != 0
+    }
+
+    /// The log index of the last [`VolumeChange`] of any node, or 0.
+    #[must_use]
+    pub fn volume_changed_at(&self) -> u64 {
+        self.nodes().map(|(_, node)| node.volume.changed_at).max().unwrap_or_default()
     }
 
     /// Whether `node` may have missed a write that another node's replica has.
@@ -105,6 +117,9 @@ impl State {
                 if holder == Some(id) && (elsewhere || (here && own.is_current)) =>
             {
                 (VolumeRole { is_current: here, changed_at, ..own }, Some(elsewhere))
+            }
+            VolumeChange::CatchUp { since } if holder.is_none() && since == self.volume_changed_at() => {
+                (VolumeRole { is_current: true, changed_at, ..own }, None)
             }
             VolumeChange::Forget => (VolumeRole::default(), None),
             _ => return Outcome::Updated,
@@ -200,6 +215,22 @@ mod tests {
         assert!(server.state.has_outdated_replica(SECOND));
         change(&mut server, FIRST, BOTH);
         assert!(!server.state.has_outdated_replica(SECOND));
+    }
+
+    #[test]
+    fn a_replica_catches_up_only_if_nobody_could_write_since_it_looked() {
+        let mut server = pair();
+        let is_outdated_after = |server: &mut OneServer, since| {
+            change(server, SECOND, VolumeChange::CatchUp { since });
+            server.state.has_outdated_replica(SECOND)
+        };
+        change(&mut server, FIRST, ALONE);
+        let while_held = server.state.volume_changed_at();
+        assert!(is_outdated_after(&mut server, while_held));
+        change(&mut server, FIRST, VolumeChange::Release);
+        assert!(is_outdated_after(&mut server, while_held));
+        let while_free = server.state.volume_changed_at();
+        assert!(!is_outdated_after(&mut server, while_free));
     }
 
     #[test]

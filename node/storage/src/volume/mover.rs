@@ -1,10 +1,11 @@
 //! Makes this machine follow the volume's replicated state. Only this task mounts and unmounts, one step at a
 //! time, and no step is cancelled.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use statedb::{
     ClusterVersion, Command, DrainCause, HookReport, Node, NodeId, State, StorageState, VolumeChange,
     VolumeRole,
@@ -14,8 +15,8 @@ use support::survey::Found;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
-use super::Volumes;
 use super::device::Tenure;
+use super::{NotAcquired, Volumes};
 use crate::config::VolumeConfig;
 use crate::mounts::seal;
 use crate::{POLL_INTERVAL, Storage};
@@ -35,9 +36,6 @@ const BUSY_MAX: Duration = Duration::from_secs(5);
 
 /// How long the holder tries to mount a volume before it leaves it to another node.
 const UNMOUNTABLE_MAX: Duration = Duration::from_secs(10);
-
-const OUTDATED: &str = "its replica is outdated: start the other file server; if that one is lost for good, \
-    `holdfast volume force` discards the writes that only it has";
 
 /// What this node has to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,10 +87,10 @@ impl Storage {
             let (task, role) = (self.task(volumes), volumes.role());
             let result = volumes.step(task, role, &mut progress).await;
             drop(step);
-            let failure = result.err().map(|error| format!("{error:#}"));
+            let failure = result.err().map(Arc::new);
             let finding = failure
                 .as_ref()
-                .map(|why| Topic::Volume.finding(format!("it cannot move the volume: {why}")));
+                .map(|error| Topic::Volume.finding(format!("it cannot move the volume: {error:#}")));
             self.context.survey.set(Topic::Volume, finding.into());
             let pause = if failure.is_some() { RETRY_INTERVAL } else { CHECK_INTERVAL };
             *volumes.failure.lock() = failure;
@@ -216,10 +214,10 @@ impl Volumes {
                 let has_failed = !*self.is_mounted.borrow() && served.is_err();
                 let since = *self.unmountable_since.lock();
                 *self.unmountable_since.lock() = has_failed.then(|| since.unwrap_or_else(Instant::now));
-                served?;
-                self.record_replication(role).await
+                // Also after a failure, because only a current replica can relieve this node.
+                served.and(self.keep_replicating(role).await)
             }
-            Task::Keep => self.bring_up().await,
+            Task::Keep => self.keep_replicating(role).await,
             Task::GiveUp => self.give_up(role, progress).await,
             Task::Take(from) => self.take(from, role).await,
             Task::StandBy(holder) => {
@@ -261,9 +259,18 @@ impl Volumes {
         if !is_new {
             self.end_old_mounts().await?;
         }
-        let is_outdated = self.replica.read(|state| state.has_outdated_replica(self.replica.id()));
+        let (is_outdated, since) = self
+            .replica
+            .read(|state| (state.has_outdated_replica(self.replica.id()), state.volume_changed_at()));
+        let mut role = role;
+        // The last holder has left during a resynchronisation, and cannot record its end.
+        if is_outdated && from.is_none() && self.replication().await.is_ok_and(|it| it.here && it.elsewhere) {
+            self.commit(role, VolumeChange::CatchUp { since }).await?;
+            role = self.role();
+        }
         let prepared = async {
-            ensure!(!is_outdated, OUTDATED);
+            self.require_source()?;
+            self.require_current()?;
             for (_, device) in &self.all {
                 device.prepare(from.is_some(), role.is_current).await?;
             }
@@ -292,10 +299,7 @@ impl Volumes {
             if mounted.take_if(|mount| mount.source != volume.device).is_some() {
                 self.unmount(volume).await?;
             }
-            if let Err(error) = device.acquire(tenure, mounted.is_some()).await {
-                device.bring_up().await?;
-                return Err(error);
-            }
+            device.acquire(tenure, mounted.is_some()).await.context(NotAcquired)?;
             if mounted.is_none() {
                 volume.mount().await?;
                 info!(mount = volume.mount, "mounted the volume");
@@ -306,17 +310,21 @@ impl Volumes {
         if !std::mem::replace(&mut progress.is_sealed, true) {
             self.seal().await;
         }
-        self.bring_up().await
+        Ok(())
     }
 
-    async fn record_replication(&self, role: VolumeRole) -> Result<()> {
+    /// Connects the replicas, and records their states.
+    async fn keep_replicating(&self, role: VolumeRole) -> Result<()> {
+        self.bring_up().await?;
         let found = self.replication().await?;
+        // A holder that serves nobody leaves it to DRBD's handler to outdate the other replica.
+        let is_serving = *self.is_mounted.borrow();
         let is_recorded = self.replica.read(|state| {
             let mut others = state.nodes().filter(|(id, _)| *id != self.replica.id());
             others.all(|(_, node)| node.volume.is_current == found.elsewhere)
         });
         if self.has_replica
-            && (found.here || found.elsewhere)
+            && ((found.here && is_serving) || found.elsewhere)
             && (!is_recorded || found.here != role.is_current)
         {
             info!(
@@ -416,12 +424,7 @@ impl Volumes {
     async fn check(&self) -> Result<Vec<String>> {
         let here = self.replica.id();
         let holder = self.holder().filter(|holder| *holder != here && self.replica.runs_service(*holder));
-        let (is_outdated, current) = self.replica.read(|state| {
-            let current = state.nodes().find(|(_, node)| node.volume.is_current).map(|(id, _)| id);
-            (state.has_outdated_replica(here), current)
-        });
-        // No resynchronisation will come.
-        ensure!(!is_outdated || current.is_some_and(|it| self.replica.is_reachable(it)), OUTDATED);
+        self.require_source()?;
         let (mut warnings, mut has_other_users) = (Vec::new(), false);
         for (volume, device) in &self.all {
             if *self.is_mounted.borrow() {
@@ -430,7 +433,26 @@ impl Volumes {
             warnings.extend(device.check(holder.map(|holder| self.tenure_of(holder))).await?);
         }
         self.has_other_users.store(has_other_users, Ordering::Relaxed);
+        self.require_current().map(|()| warnings)
+    }
+
+    /// Fails if this node's replica is outdated, and the node with the current one is away.
+    fn require_source(&self) -> Result<()> {
+        let source = self.replica.read(|state| {
+            let current = state.nodes().find(|(_, node)| node.volume.is_current).map(|(id, _)| id);
+            current.filter(|_| state.has_outdated_replica(self.replica.id()))
+        });
+        ensure!(
+            source.is_none_or(|node| self.replica.is_reachable(node)),
+            "its replica is outdated: start the other file server; if that one is lost for good, \
+             `holdfast volume force` discards the writes that only it has"
+        );
+        Ok(())
+    }
+
+    fn require_current(&self) -> Result<()> {
+        let is_outdated = self.replica.read(|state| state.has_outdated_replica(self.replica.id()));
         ensure!(!is_outdated, "the cluster has not recorded yet that its replica is current");
-        Ok(warnings)
+        Ok(())
     }
 }

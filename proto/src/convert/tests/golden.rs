@@ -333,6 +333,7 @@ pub(super) fn commands() -> Named<Command> {
         ("volume-force", change_volume(statedb::VolumeChange::Force { has_replica: false })),
         ("volume-release", change_volume(statedb::VolumeChange::Release)),
         ("volume-replicate", change_volume(statedb::VolumeChange::Replicate { here: true, elsewhere: true })),
+        ("volume-catch-up", change_volume(statedb::VolumeChange::CatchUp { since: 7 })),
         ("volume-forget", change_volume(statedb::VolumeChange::Forget)),
         ("storage-release", change_storage(StorageChange::Release)),
         ("storage-request-fence", change_storage(StorageChange::RequestFence)),
