@@ -38,7 +38,9 @@ pub(super) struct Guests<'a> {
     pub(super) site: &'a SambaSite,
     /// The public address, if the cluster has one.
     pub(super) public: Option<&'static str>,
-    /// The two guests, and then the voter.
+    /// What a guest needs after a boot to reach its storage.
+    pub(super) at_boot: String,
+    /// The two guests come first, and the voter last.
     pub(super) processes: Vec<ProcessGroup>,
 }
 
@@ -78,7 +80,7 @@ impl Drop for Guests<'_> {
 impl<'a> Guests<'a> {
     /// Boots the guests with these disks, and installs Holdfast. `entry` is the line for `/etc/fstab`.
     pub(super) fn boot(site: &'a SambaSite, disks: [&str; 2], entry: &str) -> Self {
-        let mut this = Self { site, public: None, processes: Vec::new() };
+        let mut this = Self { site, public: None, at_boot: "true".to_owned(), processes: Vec::new() };
         let dir = site.dir().display();
         this.sh("tests/machine/make-kernel");
         for (number, disk) in (1..).zip(disks) {
@@ -121,11 +123,13 @@ impl<'a> Guests<'a> {
         self.processes.push(ProcessGroup::spawn(Self::command(&format!("exec {command}"))).unwrap());
     }
 
-    /// Starts a guest whose power was cut.
+    /// Starts a guest whose power was cut, and then its services.
     pub(super) fn power_on(&mut self, guest: usize) {
         let (dir, number) = (self.site.dir().display(), guest + 1);
         self.spawn(&format!("tests/machine/guest files{number} 1{number} {dir} {dir}/disk{number}"));
         self.processes.swap_remove(guest);
+        wait::blocking_until!(try_on(guest, "true"), "the boot");
+        run(guest, &format!("{}; systemctl start --no-block holdfast smbd", self.at_boot));
     }
 
     /// Forms a cluster of separate servers. The storage must be available on the first guest, because
@@ -177,6 +181,11 @@ impl<'a> Guests<'a> {
              {dir}/holdfast join {} --name vote --address 192.0.2.1 --config holdfast.toml",
             self.token("voter")
         ));
+        self.run_voter();
+    }
+
+    pub(super) fn run_voter(&mut self) {
+        let dir = self.site.dir().display();
         self.spawn(&format!("{dir}/holdfast run --config {dir}/vote/holdfast.toml"));
     }
 

@@ -10,6 +10,7 @@ mod kernels;
 mod target;
 mod volumes;
 mod waiting;
+mod writer;
 
 use std::{convert::identity, sync::Arc};
 
