@@ -14,7 +14,7 @@ use tokio::{task, time};
 
 use super::Comparison;
 use crate::{
-    cluster::Cluster,
+    cluster::{Cluster, ClusterOptions},
     ctdb::Ctdbd,
     samba::SambaTools,
     smb_client::{Client, Opened, Session, SmbError},
@@ -87,8 +87,18 @@ impl FailoverBenchmark {
     ) -> Result<Self> {
         let mut options = comparison.cluster(program, comparison.tools(given)?);
         options.fence_agent = options.clusterd && crate::machines::has_entered_network();
+        Self::with(comparison, options.with_profile(profile)).await
+    }
+
+    /// Starts what a user would pick instead: Samba with CTDB and persistent handles, without a fence.
+    pub async fn start_rival(program: PathBuf, given: &SambaTools) -> Result<Self> {
+        let comparison = Comparison::Persistent;
+        Self::with(comparison, comparison.cluster(program, comparison.tools(given)?).unprotected()).await
+    }
+
+    async fn with(comparison: Comparison, options: ClusterOptions) -> Result<Self> {
         let has_fence = options.fence_agent;
-        let cluster = Cluster::start(options.with_profile(profile)).await?;
+        let cluster = Cluster::start(options).await?;
         let client = Client::new(cluster.credentials());
         Ok(Self { has_fence, comparison, cluster, client, files_used: 0 })
     }

@@ -175,11 +175,9 @@ impl Server {
         Self::start(ClusterOptions { nodes, ..options.unprotected() }).await
     }
 
-    /// Waits until a new cluster reaches its steady state, in which it runs the newest cluster version and
-    /// acknowledges entries before syncing them.
+    /// Waits until a new cluster runs the newest cluster version.
     async fn settle(&mut self) -> Result<()> {
         self.cluster.wait_for_version(statedb::ClusterVersion::NEWEST).await?;
-        wait::let_pass("the time until entries are acknowledged from memory", Duration::from_secs(3)).await;
         Ok(())
     }
 

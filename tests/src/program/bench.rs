@@ -355,13 +355,18 @@ async fn measure_comparison(
         figures["failover"] = failover;
     }
     if arguments.wants(Part::Deaths) && arguments.deaths > 0 {
-        let trials = FailoverBenchmark::start(comparison, program, tools, profile).await?;
+        let trials = FailoverBenchmark::start(comparison, program.clone(), tools, profile).await?;
         let deaths = deaths(trials, arguments.deaths).await?;
         if comparison.is_holdfast() {
             let counts = deaths.as_object().into_iter().flatten();
             lost += counts.filter_map(|(_, figures)| figures["lost"].as_u64()).sum::<u64>();
         }
         figures["deaths"] = deaths;
+        if comparison == Comparison::Persistent {
+            println!("The same on CTDB, without Holdfast");
+            let trials = FailoverBenchmark::start_rival(program, tools).await?;
+            figures["deaths_on_ctdb"] = self::deaths(trials, arguments.deaths).await?;
+        }
     }
     Ok(lost)
 }
