@@ -266,6 +266,8 @@ struct Shared {
     /// After stepping down, this node must not act as the leader until this time, which is a [`LeaseInstant`]
     /// in nanoseconds.
     aside_until: AtomicU64,
+    /// How many [`Appending`]s exist.
+    appending: AtomicU64,
     /// Wakes the liveness thread, so that it starts its next round at once.
     wake: Notify,
     /// Makes the peer streams send a heartbeat to every peer.
@@ -312,6 +314,7 @@ impl Liveness {
             next_generation: watch::Sender::new(None),
             is_left_behind: AtomicBool::new(false),
             aside_until: AtomicU64::new(0),
+            appending: AtomicU64::default(),
             wake: Notify::new(),
             beat: watch::Sender::new(()),
             forwards: Mutex::default(),
@@ -380,8 +383,15 @@ impl Liveness {
     /// the node must not append to its log. New entries would leave the other candidates' logs behind, and
     /// such a candidate might lose the election.
     pub(crate) fn has_stepped_down(&self) -> bool {
-        let until = LeaseInstant::from_ns(self.shared.aside_until.load(Ordering::Relaxed));
+        let until = LeaseInstant::from_ns(self.shared.aside_until.load(Ordering::SeqCst));
         !until.left().is_zero()
+    }
+
+    /// Returns `None` if this node [has stepped down](Self::has_stepped_down).
+    pub(crate) fn begin_append(&self) -> Option<Appending<'_>> {
+        // Count first, so that a step-down sees this entry, or this entry sees the step-down.
+        self.shared.appending.fetch_add(1, Ordering::SeqCst);
+        Some(Appending(self)).filter(|_| !self.has_stepped_down())
     }
 
     /// Wakes the liveness thread, so that it sends heartbeats at once. Call this when the leader or the SMB
@@ -571,6 +581,17 @@ impl Liveness {
     }
 }
 
+/// An entry on its way into this leader's log. A successor that campaigned without it could lose.
+pub(crate) struct Appending<'a>(&'a Liveness);
+
+impl Drop for Appending<'_> {
+    fn drop(&mut self) {
+        if self.0.shared.appending.fetch_sub(1, Ordering::SeqCst) == 1 && self.0.has_stepped_down() {
+            self.0.wake();
+        }
+    }
+}
+
 impl Shared {
     /// The main loop of the liveness thread. It runs one round per heartbeat interval, and an extra round
     /// whenever the thread is woken.
@@ -618,7 +639,7 @@ impl Shared {
         }
         self.listen(now);
         if self.table().return_if_needed(now) {
-            self.aside_until.store(0, Ordering::Relaxed);
+            self.aside_until.store(0, Ordering::SeqCst);
         }
         self.note_stalls(raft.stalls(), now);
         if let Some(leading) = raft.leading() {
@@ -655,7 +676,7 @@ impl Shared {
         if let Some(until) = table.aside_until
             && steps_down.is_some()
         {
-            self.aside_until.store(until.as_ns(), Ordering::Relaxed);
+            self.aside_until.store(until.as_ns(), Ordering::SeqCst);
         }
         match steps_down {
             Some(StepDown::HandOver) => {
@@ -853,6 +874,8 @@ impl Shared {
         let (has_service, awaits_lease) = (self.lease.runs(), self.lease.has_expired());
         let table = self.table();
         let is_recovering = raft.as_ref().is_none_or(|raft| !raft.state_is_intact());
+        // Before the end of the log is read, which is then final.
+        let released_in = table.released_in(now).filter(|_| self.appending.load(Ordering::SeqCst) == 0);
         let votes =
             !is_leader && table.leader(now).is_none() && raft.as_ref().is_some_and(|raft| raft.votes());
         pb::PeerState {
@@ -862,7 +885,7 @@ impl Shared {
             hears: table.reachable_nodes(now).into_iter().collect(),
             sync_us: raft.as_ref().map_or(0, |raft| heartbeats::micros(raft.sync_time())),
             successor: table.successor(now),
-            released_in: table.released_in(now),
+            released_in,
             named_in: table.named_in(),
             state_digest: raft.and_then(|raft| raft.state_digest()),
             newest_version: self.identity.newest_version.0,

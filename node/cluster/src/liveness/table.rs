@@ -41,6 +41,9 @@ const STEP_DOWN_AFTER_LEASES: u32 = 3;
 /// This gives another node time to be elected.
 const ASIDE_FOR_LEASES: u32 = 15;
 
+/// The same after a hand-over. That leader is fit, so it returns before the SMB services self-fence.
+const HANDED_OVER_FOR_LEASES: u32 = 3;
+
 /// How long elections favour the successor that the outgoing leader has named, as a multiple of the leader
 /// lease. The period must last longer than the outgoing leader's lease. It must also end early enough for an
 /// election to complete before the SMB services self-fence.
@@ -331,7 +334,7 @@ impl Table {
 
     /// Records the stalled operations of this node.
     pub(super) fn note_stalls(&mut self, stalls: Stalls, now: LeaseInstant) {
-        let commits_again = !stalls.commit && self.aside_until.is_none_or(|until| now >= until);
+        let commits_again = !stalls.commit && !self.is_aside(now);
         self.failed_at.take_if(|failed_at| commits_again || now.since(*failed_at) >= FAILED_FOR);
         self.stalls = stalls;
     }
@@ -367,9 +370,12 @@ impl Table {
         // `may_vote`, which raises `term_min`, so the old leader's heartbeats fail the term check below. A
         // sole voter elects itself without calling `may_vote`, so it needs this extra check.
         let elects_itself = self.candidacy.campaigns && self.voters.is_quorum(|node| node == self.id);
-        if elects_itself || self.term_min.is_none_or(|term_min| term < term_min) {
+        // A heartbeat from before the leader stepped down can arrive after the news of that.
+        let is_overtaken = self.valid_promise(now).is_some_and(|it| it.is_released && it.term == term);
+        if elects_itself || is_overtaken || self.term_min.is_none_or(|term_min| term < term_min) {
             return false;
         }
+        self.hands_over = None;
         self.term_min = Some(term);
         let successor = self.promise.filter(|it| it.term == term).and_then(|it| it.successor);
         self.promise = Some(Promise { leader, term, since: now, successor, is_released: false });
@@ -411,9 +417,10 @@ impl Table {
     /// Whether this node may vote in `term` for `candidate`, which may be itself. Once this has returned
     /// true, the node follows no leader of an earlier term.
     pub(super) fn may_vote(&mut self, term: u64, candidate: u64, now: LeaseInstant) -> bool {
-        // Like its followers, a leader must not vote until its own leader lease has expired.
+        // Like its followers, a leader votes only for its successor until its own leader lease has expired.
         let followed_at = self.term_min.and_then(|leads_in| self.quorum_followed_at(leads_in, now));
         let leads_still = !self.peers.is_empty()
+            && self.valid_release(now).is_none()
             && followed_at.is_some_and(|followed_at| now.since(followed_at) < self.timeouts.leader_lease());
         if self.is_bound(candidate, now) || leads_still {
             return false;
@@ -439,8 +446,11 @@ impl Table {
     /// Whether this node may claim to lead in this term: it has neither voted in a later term nor stepped
     /// down.
     pub(super) fn may_lead(&self, term: u64, now: LeaseInstant) -> bool {
-        self.term_min.is_some_and(|term_min| term >= term_min)
-            && self.aside_until.is_none_or(|until| now >= until)
+        self.term_min.is_some_and(|term_min| term >= term_min) && !self.is_aside(now)
+    }
+
+    fn is_aside(&self, now: LeaseInstant) -> bool {
+        self.aside_until.is_some_and(|until| now < until)
     }
 
     /// Notes that this node leads in this term.
@@ -498,7 +508,10 @@ impl Table {
             rank(state.last_log_id.map(LogId::from), is_unfit, state.hears.len(), *id)
         });
         let ranks: Vec<_> = ranks.collect();
-        if !is_electable || self.is_bound(self.id, now) || self.aside_until.is_some_and(|until| now < until) {
+        // A successor waits for the last entries of its leader, or it could lose the election.
+        let former = self.valid_promise(now).and_then(|promise| self.peers.get(&promise.leader));
+        let is_behind = former.is_some_and(|peer| peer.state.last_log_id.map(LogId::from) > last);
+        if !is_electable || is_behind || self.is_bound(self.id, now) || self.is_aside(now) {
             self.candidacy.electable_since = None;
             return false;
         }
@@ -536,7 +549,8 @@ impl Table {
     /// Requests a transfer of the leadership, to node `to` if it is given. This leader steps down later, once
     /// a heartbeat has announced the successor to the peers.
     pub(super) fn hand_over(&mut self, to: Option<u64>, now: LeaseInstant) {
-        self.hands_over = Some(HandOverRequest { to, at: now });
+        // A request that crosses the end of this leadership must not end the next one.
+        self.hands_over = (!self.is_aside(now)).then_some(HandOverRequest { to, at: now });
     }
 
     /// The node to which this leader was asked to transfer the leadership, or has just released its
@@ -567,13 +581,12 @@ impl Table {
         };
         let until = now + SUCCESSOR_PREFERRED_LEASES * self.timeouts.leader_lease();
         self.preferred = Some(PreferredSuccessor { node: successor, until });
-        let is_released = released_in == Some(promise.term);
+        let is_released = promise.is_released || released_in == Some(promise.term);
         self.promise = Some(Promise { successor: Some(successor), is_released, ..promise });
     }
 
     /// Returns the reason why this leader should step down now, if there is one. `led_for` is how long it has
-    /// been the leader. After returning a reason, the node stops acting as the leader for `ASIDE_FOR_LEASES`
-    /// lease periods.
+    /// been the leader. After returning a reason, the node stops acting as the leader for some lease periods.
     pub(super) fn should_step_down(&mut self, led_for: Duration, now: LeaseInstant) -> Option<StepDown> {
         // A successor that knows its role waits longer before it declares a node down. Only then is it safe
         // to elect it at once.
@@ -594,7 +607,9 @@ impl Table {
         let unfit = unfit.or(is_surpassed.then_some(StepDown::Surpassed));
         self.unfit_since = unfit.map(|_| self.unfit_since.unwrap_or(now));
         let has_lasted = |since| now.since(since) >= STEP_DOWN_AFTER_LEASES * self.timeouts.leader_lease();
-        let reason = match self.hands_over.is_some_and(is_announced) {
+        // While the last leader's lease runs, nobody could be elected, so this one goes on until then.
+        let may_hand_over = self.valid_promise(now).is_none();
+        let reason = match may_hand_over && self.hands_over.is_some_and(is_announced) {
             true => StepDown::HandOver,
             false => unfit.filter(|_| self.unfit_since.is_some_and(has_lasted))?,
         };
@@ -605,7 +620,8 @@ impl Table {
         self.release = accepted.zip(self.term_min).map(|(to, term)| Release { to, term, at: now });
         self.has_handed_over = reason == StepDown::HandOver;
         self.unfit_since = None;
-        self.aside_until = Some(now + ASIDE_FOR_LEASES * self.timeouts.leader_lease());
+        let leases = if self.has_handed_over { HANDED_OVER_FOR_LEASES } else { ASIDE_FOR_LEASES };
+        self.aside_until = Some(now + leases * self.timeouts.leader_lease());
         Some(reason)
     }
 
@@ -870,6 +886,52 @@ mod tests {
         assert!(!second.should_campaign(entry(8), now) && !third.may_vote(6, 2, now));
         assert!(third.should_campaign(entry(7), now) && second.may_vote(6, 3, now));
         assert_eq!((second.named_in(), third.named_in()), (None, Some(5)));
+    }
+
+    /// Node 1 has just stepped down in term 5 for node 3. Its log ends at index 8.
+    fn handed_over() -> (Table, Table, LeaseInstant) {
+        let ((mut leader, now), (mut successor, _)) = (table(1, 3), table(3, 3));
+        leader.leads(5);
+        leader.followed(3, 5, now);
+        leader.hand_over(Some(3), now);
+        receives(&mut leader, 3, PeerState { named_in: Some(5), ..voter(7) }, now);
+        assert_eq!(leader.should_step_down(LONG, now), Some(StepDown::HandOver));
+        assert!(successor.follow(1, 5, now));
+        successor.succeeds(1, 3, leader.released_in(now), now);
+        receives(&mut successor, 1, PeerState { is_passive: true, ..voter(8) }, now);
+        (leader, successor, now)
+    }
+
+    #[test]
+    fn a_successor_waits_for_the_last_entry_and_then_has_the_vote_of_its_leader() {
+        let (mut leader, mut successor, now) = handed_over();
+        assert!(!successor.should_campaign(entry(7), now));
+        assert!(successor.should_campaign(entry(8), now));
+        assert!(!leader.may_vote(6, 2, now) && leader.may_vote(6, 3, now));
+    }
+
+    #[test]
+    fn a_successor_leads_until_the_lease_of_the_last_leader_has_expired() {
+        let (_, mut successor, now) = handed_over();
+        successor.leads(6);
+        successor.hand_over(Some(2), now);
+        assert_eq!(successor.should_step_down(LONG, now + LEASE - ms(1)), None);
+        assert_eq!(successor.should_step_down(LONG, now + LEASE), Some(StepDown::HandOver));
+    }
+
+    #[test]
+    fn a_late_heartbeat_does_not_undo_a_hand_over() {
+        let (_, mut successor, now) = handed_over();
+        assert!(!successor.follow(1, 5, now) && successor.may_vote(6, 3, now));
+    }
+
+    #[test]
+    fn a_leader_whose_successor_is_not_elected_returns_and_stays() {
+        let (mut leader, _, now) = handed_over();
+        leader.hand_over(Some(2), now);
+        let later = now + HANDED_OVER_FOR_LEASES * LEASE;
+        assert!(!leader.may_lead(5, later - ms(1)) && leader.may_lead(5, later));
+        assert_eq!(leader.should_step_down(LONG, later), None, "the second request came too late");
     }
 
     #[test]

@@ -196,10 +196,8 @@ impl Proposals {
         if !self.timeouts.are_agreed() && !matches!(command, Command::ChangeSettings(_)) {
             return Err(not_leader());
         }
-        let leads = self
-            .leadership
-            .leading()
-            .filter(|_| !self.liveness.has_stepped_down() && self.liveness.has_listened());
+        let _appending = self.liveness.begin_append().ok_or_else(not_leader)?;
+        let leads = self.leadership.leading().filter(|_| self.liveness.has_listened());
         let leading =
             leads.filter(|leading| term.is_none_or(|term| leading.term == term)).ok_or_else(not_leader)?;
         let proposed = convert::proposed(self.leadership.stamp(leading), unix_ms(), command);
