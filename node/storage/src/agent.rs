@@ -12,6 +12,7 @@ mod sighting;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -27,14 +28,14 @@ use tokio::process::Command;
 use tokio::time::sleep;
 
 use self::file::Fences;
-use self::host::{Checked, Host, NEXT_FENCE_AFTER, Signs};
+use self::host::{Alarm, Checked, Host, NEXT_FENCE_AFTER, Signs};
 use self::program::{Agent, PATIENCE_MAX};
 use crate::config::Recognised;
 use crate::context::SmbServer;
 use crate::driver::{Driver, OtherHost, OtherHosts, OwnFence};
 use crate::mounts::OwnMounts;
 use crate::objections::machine_of;
-use crate::{POLL_INTERVAL, PROGRAM_TIMEOUT, host_name};
+use crate::{POLL_INTERVAL, PROGRAM_TIMEOUT, host_name, report_failure};
 
 /// If a fence takes longer than this, the status warns. A Mac waits 45 s for a response.
 const SLOW_FENCE: Duration = Duration::from_secs(30);
@@ -64,6 +65,15 @@ impl Signs for Peer<'_> {
 
     fn node_down_after(&self) -> Duration {
         self.0.timeouts().now().node_down_after()
+    }
+
+    fn alarm(&self) -> Alarm {
+        let (replica, node) = (self.0.clone(), self.1);
+        Arc::new(move |error| {
+            let replica = replica.clone();
+            let report = async move { report_failure(&replica, &format!("power-on {node}"), &error).await };
+            support::tasks::spawn("power-on-report", report);
+        })
     }
 }
 

@@ -151,9 +151,12 @@ impl Storage {
         let kind = self.config.as_ref().map_or("none".to_owned(), |config| config.kind.to_string());
         let mut facts = vec![KIND.facts([("", kind)])];
         facts.extend(self.config.as_ref().filter(|_| self.volumes.is_some()).map(|config| {
-            VOLUME.facts(config.volumes.iter().map(|it| {
-                (&it.mount, format!("device {}\nfile_system {}\nuuid {}", it.device, it.file_system, it.uuid))
-            }))
+            VOLUME.facts(
+                config
+                    .volumes
+                    .iter()
+                    .map(|it| (&it.mount, format!("{}, {}, UUID {}", it.device, it.file_system, it.uuid))),
+            )
         }));
         self.context.survey.set(Topic::Fence, Found { findings, facts, ..Found::default() });
         if works { INTERVAL_OF_WORKING_FENCE } else { INTERVAL }

@@ -191,7 +191,8 @@ impl StorageConfig {
                 self.kind
             ));
         }
-        problems.extend(self.volumes.iter().filter_map(VolumeConfig::problem));
+        let volumes = self.volumes.iter().enumerate();
+        problems.extend(volumes.filter_map(|(index, volume)| volume.problem(&self.volumes[..index])));
         match (self.kind, self.volumes.is_empty()) {
             (StorageKind::SharedDisk, true) => problems.push(
                 "[storage] volumes: the kind shared-disk needs one; see docs/operating/shared-disk.md"

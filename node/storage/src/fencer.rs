@@ -11,14 +11,14 @@ use cluster::net::audit;
 use cluster::replica::Replica;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use statedb::{Command, HookReport, NodeId, Owner, State, Step, StorageChange, StorageClient, StorageState};
+use statedb::{Command, NodeId, Owner, State, Step, StorageChange, StorageClient, StorageState};
 use tokio::time::{sleep, sleep_until, timeout};
 use tracing::field::display;
 use tracing::{error, info, warn};
 
 use crate::config::{FENCE_TIMEOUT_MAX_MS, StorageConfig};
 use crate::objections::Objections;
-use crate::{POLL_INTERVAL, RETRY_INTERVAL};
+use crate::{POLL_INTERVAL, RETRY_INTERVAL, report_failure};
 
 /// How long a node that cannot carry out a fence waits before it declares the fence failed. This is a last
 /// resort, for when no other node can fence either, or remediation does not order the fence.
@@ -227,20 +227,13 @@ impl<D: Fence> Fencer<D> {
                     .change(node, Some(client), StorageChange::ConfirmFence { receipt: receipt.into() })
                     .await;
             }
-            Err(error) => format!("{error:#}"),
+            Err(error) => error,
         };
-        warn!(target: audit::TARGET, node_id = %node, error, "an attempt at the storage fence has failed");
+        warn!(target: audit::TARGET, node_id = %node, error = format!("{error:#}"), "an attempt at the storage fence has failed");
         if client.fencer == Some(self.replica.id()) {
             self.change(node, Some(client), StorageChange::RequestFence).await;
         }
-        let report = HookReport {
-            node: self.replica.id(),
-            program: "storage".into(),
-            event: format!("fence {node}").into(),
-            failure: Some(error.into()),
-            output: "".into(),
-        };
-        self.replica.propose_until_answered(Command::ReportHook(report)).await;
+        report_failure(&self.replica, &format!("fence {node}"), &error).await;
         sleep(RETRY_INTERVAL).await;
     }
 

@@ -52,8 +52,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use cluster::replica::Replica;
 use parking_lot::Mutex;
-use statedb::{NodeId, State};
+use statedb::{Command, HookReport, NodeId, State};
 
 use self::agent::Agents;
 use self::bystanders::Bystanders;
@@ -231,6 +232,18 @@ fn new_driver(config: &StorageConfig, data_dir: &Path, context: &Context) -> Opt
 
 fn agents(config: &StorageConfig, data_dir: &Path, context: &Context) -> Agents {
     Agents::new(&config.agents_dir, data_dir, context.replica.clone())
+}
+
+/// Records a failed step of the storage for `holdfast events`.
+async fn report_failure(replica: &Replica, event: &str, error: &anyhow::Error) {
+    let report = HookReport {
+        node: replica.id(),
+        program: "storage".into(),
+        event: event.into(),
+        failure: Some(format!("{error:#}").into()),
+        output: "".into(),
+    };
+    replica.propose_until_answered(Command::ReportHook(report)).await;
 }
 
 fn may_have_clients(state: &State, node: NodeId) -> bool {

@@ -276,6 +276,9 @@ impl Storage {
             let holder = volumes.holder().filter(|it| *it != replica.id() && replica.is_reachable(*it));
             ensure!(holder.is_none(), "the node that holds the volume is running: drain it instead");
             ensure!(!*volumes.is_mounted.borrow(), "this node has the volume already");
+            for (_, device) in &volumes.all {
+                device.require_data().await?;
+            }
             let change = VolumeChange::Force { has_replica: volumes.has_replica };
             volumes.change(volumes.role().changed_at, change).await.map_err(|it| anyhow!("{it}"))?;
             ensure!(volumes.is_holder(), "this node has never served: start its smbd first");

@@ -4,6 +4,7 @@
 
 use std::path::Path;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
@@ -35,7 +36,12 @@ pub(super) trait Signs: Sync {
     fn is_attached(&self) -> bool;
     /// The cluster's timeout.
     fn node_down_after(&self) -> Duration;
+    /// Tells the administrator that a fence has left the host without power.
+    fn alarm(&self) -> Alarm;
 }
+
+/// It outlives the fence, which does not wait for the power.
+pub(super) type Alarm = Arc<dyn Fn(anyhow::Error) + Send + Sync>;
 
 pub(super) struct Host<'a> {
     pub(super) name: &'a str,
@@ -185,13 +191,13 @@ impl<'a> Host<'a> {
                 self.require_silence(fence, agent.run("reboot", limit)).await
             }
             [agent] => {
-                let _on = SwitchesOn((*agent).clone());
+                let _on = SwitchesOn((*agent).clone(), self.signs.alarm());
                 self.require_silence(fence, agent.run("off", limit)).await
             }
             outlets => {
                 let off = all(outlets.iter().map(|outlet| switch_off(outlet, limit)));
                 let result = self.require_silence(fence, off).await;
-                let on = switch_on(outlets.iter().copied().cloned().collect());
+                let on = switch_on(outlets.iter().copied().cloned().collect(), self.signs.alarm());
                 // After a failure, the next attempt must not begin while an outlet is being switched on.
                 match result {
                     Ok(()) => drop(tasks::spawn("outlets", on)),
@@ -269,12 +275,12 @@ impl<'a> Host<'a> {
 
 /// Switches a machine on when it is dropped, so also if the fence is cancelled after `off`. That is safe only
 /// for a single switch: of several outlets, one could come on before the next attempt has cut the other.
-struct SwitchesOn(Agent);
+struct SwitchesOn(Agent, Alarm);
 
 impl Drop for SwitchesOn {
     fn drop(&mut self) {
         if tokio::runtime::Handle::try_current().is_ok() {
-            tasks::spawn("power-on", switch_on(vec![self.0.clone()]));
+            tasks::spawn("power-on", switch_on(vec![self.0.clone()], Arc::clone(&self.1)));
         }
     }
 }
@@ -292,7 +298,7 @@ async fn switch_off(outlet: &Agent, limit: Duration) -> Result<()> {
     Ok(())
 }
 
-async fn switch_on(outlets: Vec<Agent>) {
+async fn switch_on(outlets: Vec<Agent>, alarm: Alarm) {
     for attempt in 1..=ON_ATTEMPTS {
         sleep(OFF_FOR * attempt * attempt).await;
         let Err(error) = all(outlets.iter().map(|outlet| outlet.run("on", PATIENCE_MAX))).await else {
@@ -303,6 +309,9 @@ async fn switch_on(outlets: Vec<Agent>) {
             error = format!("{error:#}"),
             "cannot switch the power on after a fence; switch it on by hand"
         );
+        if attempt == ON_ATTEMPTS {
+            alarm(error.context("the machine has been fenced, and stays off: switch it on by hand"));
+        }
     }
 }
 

@@ -1,12 +1,21 @@
 //! One entry of `[storage] volumes`.
 
-use std::path::Path;
+use std::path::{Component, Path};
 
 use samba::config::ShareSection;
 use serde::{Deserialize, Serialize};
 
 /// The file systems whose journal makes a mount after a crash safe.
 const FILE_SYSTEMS: [&str; 2] = ["ext4", "xfs"];
+
+/// With these, a power cut can lose synced writes.
+const UNSAFE_OPTIONS: [&str; 4] = ["nobarrier", "barrier=0", "noload", "norecovery"];
+
+/// Holdfast moves the files in a mount point aside, and write-protects it.
+const SYSTEM_DIRECTORIES: [&str; 14] = [
+    "/bin", "/boot", "/dev", "/etc", "/lib", "/proc", "/root", "/run", "/sbin", "/sys", "/tmp", "/usr",
+    "/var", "/var/lib",
+];
 
 /// A file system that Holdfast mounts on one file server at a time.
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
@@ -37,14 +46,61 @@ impl VolumeConfig {
         root.is_some_and(|root| Path::new(root.as_str()).starts_with(&self.mount))
     }
 
-    pub(crate) fn problem(&self) -> Option<String> {
-        let (mount, device) = (Path::new(&self.mount), &self.device);
+    /// `earlier` are the entries before this one.
+    pub(crate) fn problem(&self, earlier: &[Self]) -> Option<String> {
+        let (mount, device) = (Path::new(&self.mount), Path::new(&self.device));
+        let has_option = |names: &[&str]| self.options.split(',').any(|option| names.contains(&option));
         let why = match () {
             () if mount.is_relative() || mount.parent().is_none() => "mount must be an absolute path below /",
-            () if !device.starts_with("/dev/") => "device must begin with /dev/",
+            () if mount.components().any(|it| it == Component::ParentDir) => "mount must not contain ..",
+            () if SYSTEM_DIRECTORIES.iter().any(|it| mount == Path::new(it)) => {
+                "mount must not be a directory of the system"
+            }
+            () if !device.starts_with("/dev") || device == Path::new("/dev") => "device must be below /dev",
+            () if self.uuid.is_empty() => "uuid must be the one that `blkid` prints",
             () if !FILE_SYSTEMS.contains(&&*self.file_system) => "file_system must be ext4 or xfs",
+            () if has_option(&UNSAFE_OPTIONS) => "options must not switch the journal or its barriers off",
+            () if earlier.iter().any(|it| it.device == self.device || it.uuid == self.uuid) => {
+                "a file system may be listed only once"
+            }
+            () if earlier.iter().any(|it| Path::new(&it.mount).starts_with(mount)) => {
+                "it would hide an earlier entry; list the outer mount point first"
+            }
             () => return None,
         };
         Some(format!("[storage] volumes: {why}, in the entry for {mount:?}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn volume(mount: &str, number: u8, options: &str) -> VolumeConfig {
+        VolumeConfig {
+            mount: mount.to_owned(),
+            device: format!("/dev/drbd{number}"),
+            uuid: format!("uuid-{number}"),
+            file_system: "ext4".to_owned(),
+            options: options.to_owned(),
+        }
+    }
+
+    #[test]
+    fn an_entry_that_would_harm_the_machine_or_the_data_is_refused() {
+        let earlier = [volume("/srv/data", 0, "defaults")];
+        assert_eq!(volume("/srv/data/inner/", 1, "rw,noatime").problem(&earlier), None);
+        for (entry, expected) in [
+            (volume("/tmp/..", 1, "rw"), "contain .."),
+            (volume("/etc/", 1, "rw"), "of the system"),
+            (volume("/srv", 1, "rw"), "would hide"),
+            (volume("/srv/data", 1, "rw"), "would hide"),
+            (volume("/srv/other", 0, "rw"), "only once"),
+            (volume("/srv/other", 1, "rw,nobarrier"), "barriers"),
+            (VolumeConfig { device: "/dev/".to_owned(), ..volume("/srv/other", 1, "rw") }, "below /dev"),
+        ] {
+            let problem = entry.problem(&earlier).unwrap_or_default();
+            assert!(problem.contains(expected), "{entry:?}: {problem}");
+        }
     }
 }

@@ -54,6 +54,9 @@ pub(super) trait Device: Debug + Send + Sync {
     /// Gives the device up. It is not mounted.
     async fn release(&self) -> Result<()>;
 
+    /// Fails if not even [`Self::force`] would give this machine a usable file system.
+    async fn require_data(&self) -> Result<()>;
+
     /// Removes whatever keeps this machine from acquiring the device.
     async fn force(&self) -> Result<()>;
 }

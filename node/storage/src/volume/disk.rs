@@ -355,6 +355,10 @@ impl Device for SharedDisk {
         opened.await.map(drop).context(format!("{} is still in use on this machine", self.path))
     }
 
+    async fn require_data(&self) -> Result<()> {
+        self.prepare(true, false).await
+    }
+
     async fn force(&self) -> Result<()> {
         self.release().await?;
         for lun in self.luns().await? {

@@ -268,9 +268,16 @@ impl Device for Drbd {
         self.administer(&[if has_failed_io { "down" } else { "secondary" }]).await.map(drop)
     }
 
+    async fn require_data(&self) -> Result<()> {
+        let status = self.status().await?;
+        ensure!(
+            status.has_only("device", "disk", &["UpToDate", "Consistent", "Outdated"]),
+            "its replica holds no usable file system: see `drbdadm status`"
+        );
+        Ok(())
+    }
+
     async fn force(&self) -> Result<()> {
-        let is_torn = self.status().await?.has("device", "disk", "Inconsistent");
-        ensure!(!is_torn, "its replica was being resynchronised, and holds no usable file system");
         self.administer(&["primary", "--force"]).await.map(drop)
     }
 }

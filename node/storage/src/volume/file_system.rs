@@ -1,6 +1,10 @@
 //! Mounts and unmounts the file system of a volume, for the whole machine.
 
-use anyhow::{Result, ensure};
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use anyhow::{Result, bail, ensure};
 use rustix::process::Signal;
 use support::mounts::{Mount, Mounts};
 use support::{os, processes};
@@ -21,8 +25,31 @@ async fn run_outside(words: &[&str]) -> Result<String> {
 }
 
 impl VolumeConfig {
-    /// The mount at the volume's mount point, if there is one.
+    /// The volume's mount, if there is one. Another file system at its mount point is never touched.
     pub(super) async fn mounted(&self) -> Result<Option<Mount>> {
+        let path = self.device.clone();
+        let number = os::run_blocking(move || fs::metadata(path)).await.map(|it| it.rdev()).ok();
+        // A disk that has been lost keeps its name in the table of mounts.
+        let is_own = |mount: &Mount| mount.source == self.device || Some(mount.device) == number;
+        Ok(self.at_mount_point().await?.filter(is_own))
+    }
+
+    /// Fails if the volume is not mounted, and could not be mounted at its mount point.
+    pub(super) async fn require_mount_point(&self) -> Result<()> {
+        if self.mounted().await?.is_some() {
+            return Ok(());
+        }
+        let mount = &self.mount;
+        if let Some(other) = self.at_mount_point().await? {
+            bail!("{} is mounted at {mount}: unmount it, or correct [storage] volumes", other.source);
+        }
+        let real = run(&["realpath", "--canonicalize-missing", mount]).await?;
+        let real = real.trim_end_matches('\n');
+        ensure!(Path::new(real) == Path::new(mount), "{mount} is a link: name {real} in [storage] volumes");
+        Ok(())
+    }
+
+    async fn at_mount_point(&self) -> Result<Option<Mount>> {
         let read = || if is_in_a_unit() { Mounts::of_process(1) } else { Mounts::read() };
         Ok(os::run_blocking(read).await?.at(self.mount.as_ref()).cloned())
     }
@@ -30,6 +57,7 @@ impl VolumeConfig {
     /// Samba's module `fileid` hashes the name of the device, so it is the configured one on every node.
     pub(super) async fn mount(&self) -> Result<()> {
         let Self { mount, device, uuid, file_system, options } = self;
+        self.require_mount_point().await?;
         let found = uuid_of(device).await?;
         ensure!(
             found == *uuid,

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use statedb::{
-    ClusterVersion, Command, DrainCause, HookReport, Node, NodeId, State, StorageState, VolumeChange,
-    VolumeRole,
+    ClusterVersion, Command, DrainCause, Node, NodeId, State, StorageState, VolumeChange, VolumeRole,
 };
 use support::health_warning::Topic;
 use support::survey::Found;
@@ -19,7 +18,7 @@ use super::device::Tenure;
 use super::{NotAcquired, Volumes};
 use crate::config::VolumeConfig;
 use crate::mounts::seal;
-use crate::{POLL_INTERVAL, Storage};
+use crate::{POLL_INTERVAL, Storage, report_failure};
 
 /// How often the holder looks at the replicas, and how often a failing check is repeated.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
@@ -245,6 +244,7 @@ impl Volumes {
     async fn seal(&self) {
         for (volume, _) in &self.all {
             let sealed = async {
+                volume.require_mount_point().await?;
                 super::device::run(&["mkdir", "--parents", &volume.mount]).await?;
                 seal(&volume.mount).await
             };
@@ -389,15 +389,8 @@ impl Volumes {
     /// Maintenance can wait for a program, such as a backup, that a failover would have to kill.
     async fn abort_drain(&self, error: &anyhow::Error) {
         let node = self.replica.id();
-        let report = HookReport {
-            node,
-            program: "storage".into(),
-            event: "released".into(),
-            failure: Some(format!("{error:#}").into()),
-            output: "".into(),
-        };
         warn!(%error, "drain aborted because the volume cannot be released; this node accepts clients again");
-        self.replica.propose_until_answered(Command::ReportHook(report)).await;
+        report_failure(&self.replica, "released", error).await;
         self.replica.propose_until_answered(Command::UndrainNode { node }).await;
     }
 
@@ -430,6 +423,7 @@ impl Volumes {
             if *self.is_mounted.borrow() {
                 has_other_users |= volume.users().await?.iter().any(|user| !user.is_own());
             }
+            volume.require_mount_point().await?;
             warnings.extend(device.check(holder.map(|holder| self.tenure_of(holder))).await?);
         }
         self.has_other_users.store(has_other_users, Ordering::Relaxed);

@@ -35,7 +35,7 @@ impl VolumeConfig {
             file_system: mount.file_system.clone(),
             options: options.trim().to_owned(),
         };
-        volume.problem().map_or(Ok(volume), |why| bail!(why))
+        volume.problem(&[]).map_or(Ok(volume), |why| bail!(why))
     }
 }
 

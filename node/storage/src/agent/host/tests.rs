@@ -28,6 +28,11 @@ impl Signs for Bench {
     fn node_down_after(&self) -> Duration {
         Duration::from_millis(200)
     }
+
+    fn alarm(&self) -> Alarm {
+        let file = self.dir.path().join("alarm");
+        Arc::new(move |error| drop(fs::write(&file, error.to_string())))
+    }
 }
 
 impl Bench {
@@ -148,6 +153,16 @@ async fn a_fence_that_the_heartbeats_survive_fails_and_is_not_tried_again() {
     }
     bench.until_on().await;
     assert_eq!(bench.log(), ["off on", "on on", "on off", "on on"]);
+}
+
+#[tokio::test]
+#[ignore = "slow: `make release-check` runs it"]
+async fn a_machine_that_stays_off_raises_an_alarm() {
+    let (works, fails) = (Bench::new(&["a"]), Bench::new(&["a"]));
+    fails.write("a", "unreachable");
+    join_all([&works, &fails].map(|bench| switch_on(bench.agents("fence_ipmilan:a"), bench.alarm()))).await;
+    assert!(!works.dir.path().join("alarm").exists());
+    assert!(fails.read("alarm").contains("switch it on by hand"));
 }
 
 #[tokio::test]
