@@ -295,9 +295,18 @@ impl Storage {
         let Some(volumes) = &self.volumes else { return Vec::new() };
         let is_proved = volumes.proved_at.lock().is_some_and(|at| at.elapsed() < PROVED_FOR);
         let is_served = |holder| holder != volumes.replica.id() && volumes.replica.runs_service(holder);
-        if !is_proved || !volumes.holder().is_some_and(is_served) {
-            return Vec::new();
+        if is_proved && volumes.holder().is_some_and(is_served) {
+            self.unmounted_shares()
+        } else {
+            Vec::new()
         }
+    }
+
+    /// See `NodeReport.unmounted_shares`.
+    pub fn unmounted_shares(&self) -> Vec<String> {
+        let Some(volumes) = self.volumes.as_ref().filter(|it| !*it.is_mounted.borrow()) else {
+            return Vec::new();
+        };
         let shares = self.context.server.protected_shares().into_iter();
         let on_volumes = shares.filter(|share| volumes.all.iter().any(|(volume, _)| volume.has(share)));
         on_volumes.map(|share| share.name.to_string()).collect()

@@ -52,6 +52,7 @@ const STATES: &[(&str, Change)] = &[
     ("managed", |node| node.report.iter_mut().for_each(|it| it.managed_addresses = vec!["::10".into()])),
     ("mistyped", |node| node.report.iter_mut().for_each(|it| it.managed_addresses = vec!["::11".into()])),
     ("working", |node| node.report.iter_mut().for_each(|it| it.serves_requests = true)),
+    ("unmounted", |node| node.report.iter_mut().for_each(|it| it.unmounted_shares = vec!["a".into()])),
     ("isolated", |node| {
         node.report.iter_mut().for_each(|it| it.reaches.values_mut().for_each(|it| *it = false))
     }),

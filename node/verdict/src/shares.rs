@@ -75,9 +75,9 @@ impl<'a> Cluster<'a> {
             () if row.is_broken => Service::Broken,
             () if !waits.is_empty() => Service::FailingOver,
             () if self.evidence.refusing_address(&row.share).is_some() => {
-                self.service(&entries, &fronts, has_free_address).max(Service::Partly)
+                self.service(&row.share, &entries, &fronts, has_free_address).max(Service::Partly)
             }
-            () => self.service(&entries, &fronts, has_free_address),
+            () => self.service(&row.share, &entries, &fronts, has_free_address),
         };
         let (outlook, tolerance) =
             if row.is_local { (Outlook::Local, 0) } else { self.outlook(&entries, &elsewhere, &fronts) };
@@ -109,11 +109,22 @@ impl<'a> Cluster<'a> {
 
     /// Whether the share is served, while no failover is in progress. `fronts` are the nodes to which its
     /// clients go.
-    fn service(&self, entries: &[Entry<'_>], fronts: &[Entry<'_>], has_free_address: bool) -> Service {
+    fn service(
+        &self,
+        share: &str,
+        entries: &[Entry<'_>],
+        fronts: &[Entry<'_>],
+        has_free_address: bool,
+    ) -> Service {
         let on = |(node, cells): &Entry<'_>| {
             let serves_some = node.report.as_ref().is_some_and(|report| report.serves_requests);
+            let is_unmounted =
+                node.report.as_ref().is_some_and(|it| it.unmounted_shares.iter().any(|it| it == share));
             match () {
-                () if !node.up || cells.refutes(&[Obligation::Storage, Obligation::Share]) => {
+                () if !node.up
+                    || is_unmounted
+                    || cells.refutes(&[Obligation::Storage, Obligation::Share]) =>
+                {
                     Service::NotServed
                 }
                 // The share differs between the nodes, and this one has not entered it: it lacks the share.

@@ -132,6 +132,7 @@ impl Parts {
             storage_moves: own.storage_moves,
             failover_ms: self.storage.failover_time().map(|time| Millis::from(time).0),
             standby_shares: self.storage.standby_shares(),
+            unmounted_shares: self.storage.unmounted_shares(),
             smb_address: own.smb_address.map(|address| address.to_string()).unwrap_or_default(),
             reaches: own.reaches.clone(),
             checks: checks.report(Instant::now(), demand).into_iter().map(Into::into).collect(),
