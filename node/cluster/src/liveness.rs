@@ -391,7 +391,8 @@ impl Liveness {
     pub(crate) fn begin_append(&self) -> Option<Appending<'_>> {
         // Count first, so that a step-down sees this entry, or this entry sees the step-down.
         self.shared.appending.fetch_add(1, Ordering::SeqCst);
-        Some(Appending(self)).filter(|_| !self.has_stepped_down())
+        let appending = Appending(self);
+        (!self.has_stepped_down()).then_some(appending)
     }
 
     /// Wakes the liveness thread, so that it sends heartbeats at once. Call this when the leader or the SMB

@@ -5,6 +5,8 @@ use std::{
     thread::{self, JoinHandle},
 };
 
+use tokio::time::{MissedTickBehavior, interval};
+
 use super::*;
 use crate::booted::SHARE;
 
@@ -56,6 +58,8 @@ impl Writer {
 
 async fn write(client: &Client, address: &str, name: &str, progress: &Progress) -> u32 {
     let (mut last, mut previous, mut reclaims) = (None::<Opened>, 0, 0);
+    let mut pace = interval(PAUSE);
+    pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let attempt = async {
             let session = client.reconnect(format!("{address}:445").parse().unwrap(), previous).await?;
@@ -74,14 +78,14 @@ async fn write(client: &Client, address: &str, name: &str, progress: &Progress) 
                 let next = progress.acknowledged.load(Relaxed);
                 open.write(4 * u64::from(next), &next.to_le_bytes()).await?;
                 progress.acknowledged.store(next + 1, Relaxed);
-                tokio::time::sleep(PAUSE).await;
+                pace.tick().await;
             }
             open.close().await
         };
         match attempt.await {
             Ok(()) => return reclaims,
             Err(error @ SmbError::Refused { .. }) => panic!("{name}: {error}"),
-            Err(_) => tokio::time::sleep(PAUSE).await,
+            Err(_) => _ = pace.tick().await,
         }
     }
 }
