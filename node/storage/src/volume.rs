@@ -186,7 +186,7 @@ impl Driver for Arc<Volumes> {
             && error.is::<NotAcquired>()
             && self.agents.can_fence(node)
         {
-            warn!(node_id = %node, error = format!("{error:#}"), "cannot take over the volume; fencing its previous holder with its fence agent");
+            warn!(node_id = %node, error = format!("{error:#}"), "cannot get exclusive access to the volume; fencing the previously active server with its fence agent");
             self.agents.fence(replica, node).await?;
             taken = self.until_taken_from(node).await;
         }

@@ -389,7 +389,7 @@ impl Volumes {
     /// Maintenance can wait for a program, such as a backup, that a failover would have to kill.
     async fn abort_drain(&self, error: &anyhow::Error) {
         let node = self.replica.id();
-        warn!(%error, "drain aborted because the volume cannot be released; this node accepts clients again");
+        warn!(%error, "drain aborted because the volume cannot be unmounted or demoted; this node accepts clients again");
         report_failure(&self.replica, "released", error).await;
         self.replica.propose_until_answered(Command::UndrainNode { node }).await;
     }
