@@ -16,7 +16,9 @@ use support::survey::Found;
 use tokio::time::sleep;
 
 use self::schedule::{Circumstances, Lookup, Schedule};
-use crate::config::{Recognised, RootsInUse, SharesOnStorage, StorageConfig, StorageKind, decisive, section};
+use crate::config::{
+    Recognised, RootsInUse, SharesOnStorage, StorageConfig, StorageKind, VolumeConfig, decisive, section,
+};
 use crate::driver::{OtherHost, OtherHosts};
 use crate::fuse::FuseClient;
 use crate::mounts::{Fault, mount_at, own_fuse_clients, seal};
@@ -150,14 +152,11 @@ impl Storage {
         let works = self.driver().is_some() && findings.iter().all(|found| Effect::of(found) == Effect::Note);
         let kind = self.config.as_ref().map_or("none".to_owned(), |config| config.kind.to_string());
         let mut facts = vec![KIND.facts([("", kind)])];
-        facts.extend(self.config.as_ref().filter(|_| self.volumes.is_some()).map(|config| {
-            VOLUME.facts(
-                config
-                    .volumes
-                    .iter()
-                    .map(|it| (&it.mount, format!("{}, {}, UUID {}", it.device, it.file_system, it.uuid))),
-            )
-        }));
+        if let Some(config) = &self.config
+            && self.volumes.is_some()
+        {
+            facts.push(VOLUME.facts(config.volumes.iter().map(VolumeConfig::to_compare)));
+        }
         self.context.survey.set(Topic::Fence, Found { findings, facts, ..Found::default() });
         if works { INTERVAL_OF_WORKING_FENCE } else { INTERVAL }
     }

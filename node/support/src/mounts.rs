@@ -229,7 +229,13 @@ impl Mounts {
 
     /// The file system that is mounted at a directory.
     pub fn at(&self, point: &Path) -> Option<&Mount> {
-        self.0.iter().rfind(|mount| Path::new(mount.point.as_str()) == point && mount.file_system != "autofs")
+        self.stacked_at(point).next()
+    }
+
+    /// The file system that is mounted at a directory, and then those that it hides.
+    pub fn stacked_at<'a>(&'a self, point: &Path) -> impl Iterator<Item = &'a Mount> {
+        let is_there = move |mount: &&Mount| Path::new(mount.point.as_str()) == point;
+        self.0.iter().rev().filter(is_there).filter(|mount| mount.file_system != "autofs")
     }
 
     /// The mounts of one type of file system.

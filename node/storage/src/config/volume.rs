@@ -46,6 +46,12 @@ impl VolumeConfig {
         root.is_some_and(|root| Path::new(root.as_str()).starts_with(&self.mount))
     }
 
+    /// The mount point, and all else that has to be the same on both file servers.
+    pub(crate) fn to_compare(&self) -> (&str, String) {
+        let Self { mount, device, uuid, file_system, options } = self;
+        (mount, format!("{device}, {file_system}, UUID {uuid}, options {options}"))
+    }
+
     /// `earlier` are the entries before this one.
     pub(crate) fn problem(&self, earlier: &[Self]) -> Option<String> {
         let (mount, device) = (Path::new(&self.mount), Path::new(&self.device));
@@ -84,6 +90,13 @@ mod tests {
             file_system: "ext4".to_owned(),
             options: options.to_owned(),
         }
+    }
+
+    #[test]
+    fn a_mistyped_option_differs_from_the_other_servers() {
+        let right = volume("/srv/data", 0, "rw,noatime");
+        assert_eq!(right.to_compare(), right.clone().to_compare());
+        assert_ne!(right.to_compare(), volume("/srv/data", 0, "rw,noatim").to_compare());
     }
 
     #[test]

@@ -290,11 +290,12 @@ impl Volumes {
         let tenure = Tenure { since: role.held_since, ..self.tenure_of(self.replica.id()) };
         let is_known = progress.mounted_for == Some(tenure.since);
         for (volume, device) in &self.all {
-            let mut mounted = volume.mounted().await?;
-            if is_known && mounted.is_some() {
+            let mounted = volume.mounted().await;
+            if is_known && matches!(mounted, Ok(Some(_))) {
                 continue;
             }
             self.is_mounted.send_replace(false);
+            let mut mounted = mounted?;
             // It was mounted by hand, under a name that the other server may not have.
             if mounted.take_if(|mount| mount.source != volume.device).is_some() {
                 self.unmount(volume).await?;
@@ -398,7 +399,7 @@ impl Volumes {
     async fn end_old_mounts(&self) -> Result<()> {
         let mut is_in_use = false;
         for (volume, device) in &self.all {
-            is_in_use |= volume.mounted().await?.is_some() || device.is_acquired().await?;
+            is_in_use |= volume.any_mount().await?.is_some() || device.is_acquired().await?;
         }
         if !is_in_use {
             return Ok(());
