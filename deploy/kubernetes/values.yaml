@@ -94,8 +94,7 @@ capabilities:
   # The sidecar has to kill and inspect smbd processes, which run under the ids of their users.
   - KILL
   - SYS_PTRACE
-  # With public addresses, the sidecar announces them, and sends idle clients a tickle ACK. Behind a Service,
-  # no address moves, so an idle client notices the death of a worker only by its next request or ECHO.
+  # Only with public addresses: the sidecar announces them, and sends idle clients a tickle ACK.
   - NET_RAW
   # Holdfast raises its priority, so that busy processes cannot delay the renewal of the service lease.
   - SYS_NICE

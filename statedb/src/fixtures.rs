@@ -135,6 +135,33 @@ impl OneServer {
         server
     }
 
+    /// A new cluster with the rules of `version`.
+    #[cfg(test)]
+    pub(crate) fn with_version(version: crate::ClusterVersion) -> Self {
+        let mut server = Self::new();
+        let (short, long) = (Millis(1), Millis(9));
+        let timing = crate::Timing {
+            heartbeat_interval: short,
+            leader_lease: short,
+            disk_sync_max: short,
+            self_fence_after: short,
+            clock_skew_max: short,
+            node_down_after: long,
+        };
+        let (limits, remediation) = (server.state.limits(), <_>::default());
+        let settings = crate::Settings {
+            changed_at: 0,
+            timing,
+            earlier: None,
+            leader_lease_min: short,
+            limits,
+            version,
+            remediation,
+        };
+        server.state.set_settings(settings);
+        server
+    }
+
     /// Applies a command, and checks the invariants.
     pub fn apply(&mut self, command: &Command) -> Outcome {
         let outcome = self.state.apply(self.state.next_log_id(1), self.now, command);

@@ -28,6 +28,7 @@ mod fence_target;
 mod file_state;
 mod hash;
 mod hook;
+mod idle_clients;
 mod ids;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod invariants;

@@ -24,6 +24,11 @@ pub struct AddressList {
 impl AddressList {
     /// The maximum length of the entries: 256 bytes for each of the 256 possible addresses.
     pub const BYTES_MAX: usize = 64 * 1024;
+
+    /// Whether the entries, a JSON array, name no address.
+    pub(super) fn is_empty(&self) -> bool {
+        *self.entries == *b"[]"
+    }
 }
 
 impl State {

@@ -100,8 +100,9 @@ impl State {
     ///
     /// The client was promised the open's full timeout after a disconnect (MS-SMB2 2.2.14.2.12). If the
     /// open's SMB server has died, the timeout starts at its `NodeDown` entry, or at the end of the wait for
-    /// its storage fence, if there was one. Otherwise it starts at the current log entry, even if a node
-    /// noticed the disconnect earlier. An open that is already disconnected keeps its deadline.
+    /// its storage fence, if there was one. A client that nobody prompts first gets time to notice the death.
+    /// Otherwise the timeout starts at the current log entry, even if a node noticed the disconnect earlier.
+    /// An open that is already disconnected keeps its deadline.
     pub(super) fn disconnect_open(&mut self, id: DurableFileId, keeper: Option<Owner>) -> Option<Timestamp> {
         let open = self.opens.get(id)?;
         if !open.description.outlives_its_connection() {
@@ -116,8 +117,8 @@ impl State {
             return None;
         }
         let until = open.deadline().unwrap_or_else(|| {
-            let lost_at = self.declared_down_at(open).unwrap_or(self.now);
-            lost_at.after(open.description.durable_open_timeout)
+            let noticed_at = self.declared_down_at(open).map(|down| down.after(self.time_to_notice(open)));
+            noticed_at.unwrap_or(self.now).after(open.description.durable_open_timeout)
         });
         let dead = open.holder().filter(|_| self.declared_down_at(open).is_some());
         let drained = open.connected_through().filter(|owner| self.is_sent_away(open, *owner));

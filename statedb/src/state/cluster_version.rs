@@ -2,6 +2,8 @@
 
 use derive_more::Display;
 
+use crate::state::State;
+
 /// Determines which commands, rules and fields the cluster may use. Each version includes all earlier ones.
 ///
 /// The cluster version is one of the replicated settings. A new cluster begins with [`Self::OLDEST`]. The
@@ -22,4 +24,11 @@ impl ClusterVersion {
 
     /// The newest version that this release supports.
     pub const NEWEST: Self = Self::V7;
+}
+
+impl State {
+    /// Whether the rules of `version` apply.
+    pub(super) fn has_version(&self, version: ClusterVersion) -> bool {
+        self.settings().is_some_and(|settings| settings.version >= version)
+    }
 }

@@ -42,7 +42,7 @@ impl FileState {
 
 impl State {
     fn examines_files(&self) -> bool {
-        self.settings().is_some_and(|settings| settings.version >= ClusterVersion::V7)
+        self.has_version(ClusterVersion::V7)
     }
 
     fn has_process(&self, open: &Open) -> bool {

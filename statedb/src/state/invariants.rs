@@ -3,6 +3,7 @@
 //!
 //! Tests check this after every command. A running node does not, because each check reads the whole state.
 
+use super::idle_clients::NOTICE_MAX;
 use crate::state::{
     Arbiter, DeleteState, DurableFileId, JobStep, NodeState, Open, OpenDescription, Owner, State,
 };
@@ -117,7 +118,7 @@ fn orphans_outlive_their_connection(state: &State, found: &mut Vec<String>) {
 }
 
 fn deadlines_are_within_reach(state: &State, found: &mut Vec<String>) {
-    let latest = state.now().after(state.limits().durable_open_timeout_max);
+    let latest = state.now().after(NOTICE_MAX).after(state.limits().durable_open_timeout_max);
     for open in state.opens() {
         if let Some(deadline) = open.deadline()
             && deadline > latest

@@ -241,7 +241,7 @@ impl State {
     }
 
     /// Puts settings into force.
-    pub(super) fn set_settings(&mut self, settings: Settings) {
+    pub(crate) fn set_settings(&mut self, settings: Settings) {
         self.limits = settings.limits;
         self.settings = Some(settings);
     }

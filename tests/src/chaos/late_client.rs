@@ -133,6 +133,9 @@ impl LateClient {
         // If the node is still alive, the timeout starts as soon as its smbd notices that this client is
         // gone.
         let lives = left || shared.oracle.count(|account| account.fault_at(node, lost).is_none());
+        if !lives && shared.waits_for_idle_clients() {
+            return false;
+        }
         let others_are_in = || {
             shared.client_states(|states| {
                 let share = states[self.machine.number].share;

@@ -134,6 +134,11 @@ impl Connected {
 }
 
 impl SharedState {
+    /// Whether the opens of a dead node outlive their timeout, because no public address prompts the clients.
+    pub(super) fn waits_for_idle_clients(&self) -> bool {
+        self.machines.is_empty() && self.nodes.iter().any(|node| !node.ip().is_loopback())
+    }
+
     pub(super) fn new(
         options: &Options,
         cluster: &Cluster,

@@ -68,6 +68,33 @@ async fn lose_the_server_of_an_idle_client(machines: &[Arc<Machine>]) {
     assert_eq!(cluster.metric(1, "holdfast_clients_told_to_reconnect_total").await, 1.0);
 }
 
+/// As behind a Kubernetes Service: the server's address dies with it, so nothing tells the client.
+#[test(Samba, Networks, Ci)]
+fn an_idle_client_keeps_its_handle_beyond_the_timeout_if_no_address_moves() {
+    on_machines(3, async |machines| {
+        let options = ClusterOptions { smbd: at_all_addresses(), ..separate().on(machines) };
+        let mut cluster = Cluster::start(options.with_time_for_sidecars()).await.unwrap();
+        cluster.wait_for_version(ClusterVersion::NEWEST).await.unwrap();
+        let request =
+            |name| CreateRequest::durable_v2_with_lease(name).durable_v2_for(Duration::from_secs(2));
+        let (client, _session, share) = new_client(&cluster, 0).await;
+        let open = share.create(request("document")).await.unwrap();
+        machines[0].unplug();
+        cluster.kill(0).unwrap();
+
+        // The control has the same timeout, which begins later. Its client knows that it is disconnected.
+        let (_, session, share) = new_client(&cluster, 1).await;
+        let control = share.create(request("control")).await.unwrap();
+        cluster.smbd(1).lose_client(&session).await.unwrap();
+        let is_control = |open: &Open| &*open.description.path == "control";
+        wait::until!(!cluster.opens(1).await.unwrap().iter().any(is_control), "the expiry of the control");
+        assert!(control.is_durable());
+
+        let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+        reclaim(&share, &open).await.unwrap();
+    });
+}
+
 /// A command prefix that removes the right to send raw packets.
 const WITHOUT_RAW_PACKETS: &str = "setpriv --bounding-set=-net_raw";
 

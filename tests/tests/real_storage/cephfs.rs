@@ -74,13 +74,15 @@ fn a_write_time_that_was_set_survives_the_death_of_the_node_and_of_the_mds() {
         let copy = files.share().create(CreateRequest::durable_v2_with_lease("copy")).await.unwrap();
         copy.write(0, b"data").await.unwrap();
         copy.set_last_write_time(LONG_AGO).await.unwrap();
-        let left = CreateRequest::durable_v2_with_lease("left").durable_v2_for(Duration::from_secs(5));
-        let _left = files.share().create(left).await.unwrap();
         cluster.kill(0).unwrap();
         cluster.fs().fail_mds();
         fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
         let _copy = reclaim(files.share(), &copy).await.unwrap();
         assert_eq!(cluster.site().share_dir().join("copy").metadata().unwrap().mtime(), i64::from(LONG_AGO));
+        let (_client, session, share) = new_client(cluster, 1).await;
+        let left = CreateRequest::durable_v2_with_lease("left").durable_v2_for(Duration::from_secs(5));
+        let _left = share.create(left).await.unwrap();
+        cluster.smbd(1).lose_client(&session).await.unwrap();
         wait::until!(
             cluster.opens(1).await.unwrap().len() == 11,
             "the expiry: time runs again after the fence"

@@ -1,9 +1,6 @@
 use super::*;
 use crate::fixtures::{OWNER, OneServer, RWH, description, lease};
-use crate::{
-    Arbiter, Command, FileChanging, Instance, Millis, OpenDescription, Request, Settings, StorageChange,
-    Timing,
-};
+use crate::{Arbiter, Command, FileChanging, Instance, OpenDescription, Request, StorageChange};
 
 const OPEN: DurableFileId = DurableFileId(1);
 const SURVIVOR: NodeId = NodeId(9);
@@ -18,27 +15,7 @@ fn stamp(size: u64) -> FileStamp {
 
 /// A server with a storage fence, whose client is changing a file.
 fn busy(version: ClusterVersion) -> OneServer {
-    let mut server = OneServer::new();
-    let (short, long) = (Millis(1), Millis(9));
-    let timing = Timing {
-        heartbeat_interval: short,
-        leader_lease: short,
-        disk_sync_max: short,
-        self_fence_after: short,
-        clock_skew_max: short,
-        node_down_after: long,
-    };
-    let (limits, remediation) = (server.state.limits(), <_>::default());
-    let settings = Settings {
-        changed_at: 0,
-        timing,
-        earlier: None,
-        leader_lease_min: short,
-        limits,
-        version,
-        remediation,
-    };
-    server.state.set_settings(settings);
+    let mut server = OneServer::with_version(version);
     change_storage(&mut server, StorageChange::Attach { host: "files1".into() });
     let file_state = Some(FileState { synced: stamp(1), is_changing: true, ..FileState::default() });
     let open = OpenDescription { oplock: lease(1, RWH), file_state, ..description(1) };
