@@ -33,6 +33,8 @@ EVENTS = "test(ordinary_days::no_event_)"
 DAMAGES = "test(damages::the_status_predicts_)"
 LOAD = "test(all_active::load::)"
 EVERY_REQUEST = "test(busy_clients::every_request::)"
+# A release runs the pair with the installed Samba, the cluster with the images' 4.22, and both with 4.25.
+EVERY_REQUEST_IN_SEARCH = r"::4\.(19|2[0134])$|of_a_pair::4\.22$|of_a_cluster$"
 
 # Divides the acceptance tests by module, so that little is lost by an interruption.
 ACCEPTANCE_PARTS = {
@@ -40,7 +42,7 @@ ACCEPTANCE_PARTS = {
     "topologies": "all_active|ctdb|moved_addresses",
 }
 # With optimised sidecars, a test mostly waits for timeouts.
-THREADS = "--test-threads 5"
+THREADS = "--test-threads 6"
 
 # The tests marked `Manual` that a release must pass, and its events and damages. The search runs them all.
 MANUAL_SAMPLE = [
@@ -143,7 +145,7 @@ def release_tests():
     modules = "|".join(ACCEPTANCE_PARTS.values())
     yield "other-acceptance", [nextest(rf"{together} - test(/\] ({modules})::/)", THREADS)]
     yield "alone", [nextest(f"({ACCEPTANCE}) & {ALONE} - {EVERY_REQUEST}")]
-    yield "every-request", [nextest(rf"{EVERY_REQUEST} - test(/::4\.(19|2[0134])$|a_sample/)")]
+    yield "every-request", [nextest(f"{EVERY_REQUEST} - test(/{EVERY_REQUEST_IN_SEARCH}|a_sample/)")]
     yield "smbtorture-pair", [reclaim_tests("--site pair --symbolic --jobs 6")]
     yield "smbtorture-cluster", [reclaim_tests("--site cluster --samba 4.25 --jobs 4")]
     yield "chaos", [chaos("pair", 10, 1), chaos("cluster", 6, 1), chaos("pair", 5, 1, "--upgrade")]
@@ -228,6 +230,7 @@ def search_chaos():
 
 
 def search_setups():
+    yield optimised(nextest(f"{EVERY_REQUEST} & test(/of_a_cluster$/)"))
     yield from slices(f"{MANUAL} - {EVENTS} - {DAMAGES} - {LOAD}", 10)
     for scenario in ["docker", "podman", "kubernetes-local", "kubernetes-ceph", "ceph-smb"]:
         yield optimised(containers(scenario))
