@@ -786,6 +786,8 @@ async fn cluster_time_stands_still_while_all_nodes_are_down() {
     let open = OpenDescription {
         durability: Durability::Persistent,
         durable_open_timeout: timeout,
+        // A client on another machine would also get time to notice the death.
+        client_address: "127.0.0.1".into(),
         ..description(1)
     };
     assert_eq!(ask(cluster.node(1), 57, 0, [grant(open.clone())]).await, [Outcome::Granted]);
