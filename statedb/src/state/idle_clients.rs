@@ -3,7 +3,7 @@
 //! A tickle ACK prompts an idle client only if the address of its server moves to another machine. Behind a
 //! load balancer, a Kubernetes Service or DFS, no address moves, and the client has to find out by itself.
 
-use std::net::IpAddr;
+use core::net::IpAddr;
 
 use crate::state::{ClusterVersion, Millis, Open, State};
 

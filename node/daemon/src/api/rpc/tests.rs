@@ -171,7 +171,9 @@ impl SmbServer {
     }
 
     async fn grant(&mut self, id: u64) {
-        let answer = self.ask(Wanted::Grant(Box::new((&description(id)).into()))).await;
+        // A remote client's deadline would depend on whether the new cluster has raised its version yet.
+        let open = statedb::OpenDescription { client_address: "127.0.0.1".into(), ..description(id) };
+        let answer = self.ask(Wanted::Grant(Box::new((&open).into()))).await;
         assert_eq!(answer.ntstatus, 0, "{}", answer.reason);
     }
 
