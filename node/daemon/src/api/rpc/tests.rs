@@ -171,9 +171,7 @@ impl SmbServer {
     }
 
     async fn grant(&mut self, id: u64) {
-        // A remote client's deadline would depend on whether the new cluster has raised its version yet.
-        let open = statedb::OpenDescription { client_address: "127.0.0.1".into(), ..description(id) };
-        let answer = self.ask(Wanted::Grant(Box::new((&open).into()))).await;
+        let answer = self.ask(Wanted::Grant(Box::new((&description(id)).into()))).await;
         assert_eq!(answer.ntstatus, 0, "{}", answer.reason);
     }
 
@@ -394,6 +392,8 @@ async fn all_opens_of_a_dead_server_become_disconnected_by_several_entries() {
     const OPENS: u64 = 7;
     let sidecar = Sidecar::start(Limits { opens_per_entry_max: 2, ..Limits::DEFAULT }).await;
     let mut server = sidecar.attach().await;
+    // The rule for the deadlines depends on the version, which a new cluster raises.
+    sidecar.until(|state| state.settings().is_some_and(|it| it.version == ClusterVersion::NEWEST)).await;
     for id in 1..=OPENS {
         server.grant(id).await;
     }
