@@ -29,7 +29,6 @@ use statedb::{
 use support::error_chain::chain;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Notify, OwnedMutexGuard, watch};
-use tokio::time::Instant;
 use tracing::debug;
 
 use self::claims_ahead::ClaimsAhead;
@@ -60,10 +59,6 @@ const CLOSE_DELAY_MAX: Duration = Duration::from_millis(1);
 /// another request has to wait for them.
 const FLUSH_DELAY_MAX: Duration = Duration::from_millis(20);
 
-/// How long it is remembered that a process has lost its client. Finding out visits all of its open files,
-/// and another node asks every few milliseconds. After this time, the pid may belong to a new process.
-const LEAVING_KNOWN_FOR: Duration = Duration::from_secs(1);
-
 /// The placeholder for a process that is not known yet. No process has this id.
 pub(crate) const UNKNOWN_PROCESS: u32 = 0;
 
@@ -86,8 +81,6 @@ pub(crate) struct LocalOpens {
     /// Ends the wait of [`Self::until_next_flush`].
     flush: watch::Sender<()>,
     claims_ahead: ClaimsAhead,
-    /// The last process that was found without its client, and when.
-    last_leaving: SyncMutex<Option<(u32, Instant)>>,
 }
 
 impl LocalOpens {
@@ -126,7 +119,6 @@ impl LocalOpens {
             change_begins: Notify::new(),
             flush: watch::Sender::new(()),
             claims_ahead: ClaimsAhead::default(),
-            last_leaving: SyncMutex::default(),
         }
     }
 
@@ -163,16 +155,10 @@ impl LocalOpens {
     /// disconnect the open.
     pub(crate) async fn is_client_leaving(&self, id: DurableFileId) -> bool {
         let served_by = self.index().get(id).and_then(|local| local.process);
-        let Some(process) = served_by else { return false };
-        let is_known = |(pid, at): (u32, Instant)| pid == process && at.elapsed() < LEAVING_KNOWN_FOR;
-        if self.last_leaving.lock().is_some_and(is_known) {
-            return true;
+        match served_by {
+            Some(process) => self.smbd.host.has_lost_client(process).await,
+            None => false,
         }
-        let is_leaving = self.smbd.host.has_lost_client(process).await;
-        if is_leaving {
-            *self.last_leaving.lock() = Some((process, Instant::now()));
-        }
-        is_leaving
     }
 
     /// Removes from the index each disconnected open in `opens` that this node no longer holds. Such an open
@@ -390,25 +376,10 @@ impl LocalOpens {
         let process = index.get(id).and_then(|local| local.process);
         match known {
             Some(open) if open.holder() == Some(self.proposer.owner()) => {
-                let mut local = LocalOpen::committed(open.description, process);
-                if process.is_some()
-                    && let Some(description) = self.with_record_of(&before.description, &local.description)
-                {
-                    local.description = description;
-                }
-                index.insert(local);
+                index.insert(LocalOpen::committed(open.description, process));
             }
             _ => drop(index.remove(id)),
         }
-    }
-
-    /// Returns `reloaded` with the open's own record from `local`. Only this node changes that record while
-    /// the open is connected, and during a reclaim it names a process that the cluster does not know yet.
-    fn with_record_of(&self, local: &OpenDescription, reloaded: &OpenDescription) -> Option<OpenDescription> {
-        let layout = self.smbd.layout().ok()?;
-        let mut image = OpenImage::of(reloaded, layout).ok()?;
-        image.update_open_global(&OpenImage::of(local, layout).ok()?.open_global().encode(layout)).ok()?;
-        Some(described(&image, reloaded))
     }
 
     pub(crate) async fn close(&self, id: DurableFileId) -> Result<(), RequestError> {

@@ -122,6 +122,8 @@ pub(crate) struct Claim {
     pub record_holders: BTreeSet<Instance>,
     /// How much of the open's timeout was left at the claim.
     pub left: Millis,
+    /// Whether the open was claimed ahead, so that this reclaim waits for no commit.
+    pub is_ahead: bool,
 }
 
 impl SmbdConnection {

@@ -14,6 +14,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures::FutureExt;
 use samba::OpenImage;
 use samba::records::{OpenGlobal, SharedRecord};
 use shim_protocol::{Refusal, Reply};
@@ -28,6 +29,7 @@ use tracing::{info, warn};
 
 use super::Capture;
 use super::degrade::{Scope, degrade};
+use crate::installation::topology::MinorChange;
 use crate::opens::local_opens::{LocalOpen, UNKNOWN_PROCESS, described, process_of, propose_and_apply};
 use crate::opens::orphans::databases::remove_records;
 use crate::opens::tree_connects::TreeConnect;
@@ -42,7 +44,7 @@ impl Capture {
         &self,
         local: LocalOpen,
         value: &[u8],
-        _in_order: OwnedMutexGuard<()>,
+        in_order: OwnedMutexGuard<()>,
         connection: &mut SmbdConnection,
     ) -> Result<Reply, Refused> {
         let opens = &self.opens;
@@ -50,7 +52,8 @@ impl Capture {
         let record_holders = self.record_holders();
         let is_orphan =
             opens.replica.read(|state| state.open(id).is_some_and(|open| open.holder().is_none()));
-        let left = match opens.use_claim(local.description.file) {
+        let claimed_ahead = opens.use_claim(local.description.file);
+        let left = match claimed_ahead {
             Some(left) => left,
             None => self.commit_claim(&local.description).await?,
         };
@@ -64,16 +67,20 @@ impl Capture {
             opens.index().remove(id);
             return Err(Refused::not_found(id));
         }
-        connection.claim = Some(Claim { open: id, record_holders, left });
+        connection.claim = Some(Claim { open: id, record_holders, left, is_ahead: claimed_ahead.is_some() });
         self.note_reclaim(id, connection.pid());
         let deletes_file = local.description.create_options.0 & CreateOptions::DELETE_ON_CLOSE != 0;
         let has_marked_file = local.description.delete_on_close;
 
         let local = LocalOpen { process: Some(connection.pid()), ..local };
-        // The record is committed with the next change: the share modes in a Samba cluster, or the grant.
         self.note_record(&local, value)?;
         if is_orphan {
             opens.claim_ahead(&local.description).await?;
+        }
+        // In a Samba cluster, replicate the id of the reclaiming process now instead of with the grant. Other
+        // nodes need that id to find the open's entry in the share modes.
+        if !opens.smbd.topology.may_defer(MinorChange::NewProcess) {
+            self.report_later(local, value.to_vec(), None, async {}, in_order);
         }
         let to_compare =
             |known| opens.replica.read(|state| state.to_compare(opens.replica.id(), file, Some(id), known));
@@ -191,8 +198,14 @@ impl Capture {
         in_order: OwnedMutexGuard<()>,
     ) -> Result<(), Refused> {
         let open = local.description.durable_file_id;
-        // The client will probably reclaim another open next, so several grants share one commit.
-        let delay = self.opens.until_next_flush();
+        // The client will probably reclaim another open next, so delay reporting the grant to save Raft
+        // messages. Normally the report is sent together with the next claim. If the client's opens were
+        // claimed in advance, no further claims follow, so several grants are sent together instead.
+        let opens = Arc::clone(&self.opens);
+        let delay = match &claim {
+            Some(claim) if claim.is_ahead => opens.until_next_flush().left_future(),
+            _ => async move { opens.until_next_change().await }.right_future(),
+        };
         let left = claim.map_or(local.description.durable_open_timeout, |claim| claim.left);
         self.note_record(&local, value)?;
         info!(durable_file_id = %open, share = %local.description.share, "a client has reclaimed its open");
