@@ -538,6 +538,7 @@ impl OpenImage {
             allocation_size: self.cookie().initial_allocation_size,
             // Left empty, because Samba's records of an open do not contain the client's address.
             client_address: "".into(),
+            reopens_silently: false,
             file_state: None,
             image: Arc::from(self.encode()),
             tag: Vec::new(),

@@ -69,6 +69,7 @@ pub fn description(id: u64) -> OpenDescription {
         position: 0,
         allocation_size: 0,
         client_address: "192.0.2.7".into(),
+        reopens_silently: false,
         file_state: None,
         image: (*b"image").into(),
         tag: Vec::new(),

@@ -78,6 +78,7 @@ pub use fence_target::{FenceTarget, FenceTerms, FencedMachine, SESSIONS_MAX, Sto
 pub use file_state::{FileChanging, FileExamined, FileStamp, FileState, FileSynced};
 pub use hash::fnv_1a;
 pub use hook::HookReport;
+pub use idle_clients::Contender;
 pub use ids::{
     AppInstance, AppInstanceVersion, ClientGuid, CreateGuid, Directory, DurableFileId, FileKey, Incarnation,
     Instance, LeaseId, LeaseKey, LogId, NodeId, Owner, ShareName, Sid,

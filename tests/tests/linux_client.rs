@@ -5,6 +5,7 @@ use harness::linux::{Fault, Guest, Kernel, MOUNT_OPTIONS, Service};
 use harness::machines::Machine;
 
 use crate::data_safety::held_responses::{SLOW, controlled_syncs};
+use crate::moved_addresses::at_all_addresses;
 use crate::prelude::*;
 
 async fn run_through(
@@ -151,4 +152,50 @@ fn what_was_saved_through_two_signed_or_encrypted_channels_survives_a_power_cut(
             }
         });
     }
+}
+
+/// As behind a Kubernetes Service, nothing tells the idle client of the death until the test lets it know.
+fn a_late_client_keeps_its_lock_and_a_true_cache(options: ClusterOptions) {
+    on_machines(3, async |machines| {
+        let options = ClusterOptions { smbd: at_all_addresses(), ..options.on(machines) };
+        let mut cluster = Cluster::start(options.with_time_for_sidecars()).await.unwrap();
+        cluster.wait_for_version(statedb::ClusterVersion::NEWEST).await.unwrap();
+        let (address, credentials) = (Machine::free_address(), cluster.credentials());
+        machines[0].add_address(address);
+        let mut guest = Guest::boot(Kernel::Current).await.unwrap();
+        let mount = guest.mount(address, &credentials, "").await.unwrap().path;
+        let mut program = guest.process().await.unwrap();
+        program.run(&format!("idle = IdleClient('{mount}', 'idle')")).await.unwrap();
+        let (_, _session, share) = new_client(&cluster, 0).await;
+        share.create(CreateRequest::durable_v2_with_lease("of another system")).await.unwrap();
+
+        machines[0].unplug();
+        cluster.kill(0).unwrap();
+        machines[0].remove_address(address);
+        let (_, _session, share) = new_client(&cluster, 1).await;
+        let mut refusals = Vec::new();
+        for name in ["idle.locked", "idle.cached", "of another system"] {
+            refusals
+                .push(share.create(CreateRequest::new(name)).await.err().and_then(|error| error.status()));
+        }
+
+        machines[1].add_address(address);
+        wait::until!(guest.sh(&format!("stat -f {mount}")).await, "the reconnect");
+        let is_back = |open: &statedb::Open| open.connected_through().is_some();
+        wait::until!(cluster.opens(1).await.unwrap().iter().all(is_back), "the reclaims");
+        let colleague = guest.mount(address, &credentials, "").await.unwrap().path;
+        assert_eq!(program.run(&format!("idle.losses('{colleague}')")).await.unwrap().to_string(), "[]");
+        let reserved = Some(NtStatus::FILE_NOT_AVAILABLE);
+        assert_eq!(refusals, [reserved, reserved, None]);
+    });
+}
+
+#[test(Samba, Networks, Linux("current"), Long)]
+fn a_late_client_of_separate_servers_keeps_its_lock_and_a_true_cache() {
+    a_late_client_keeps_its_lock_and_a_true_cache(separate());
+}
+
+#[test(Samba, Networks, Linux("current"), Long)]
+fn a_late_client_of_a_samba_cluster_keeps_its_lock_and_a_true_cache() {
+    a_late_client_keeps_its_lock_and_a_true_cache(all_active());
 }

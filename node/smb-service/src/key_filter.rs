@@ -34,6 +34,8 @@ struct Inner {
     deleted: BTreeSet<FileKey>,
     /// For each file, the number of its delete-on-close opens and pending deletions.
     deleting: BTreeMap<FileKey, usize>,
+    /// For each file, the number of its opens that would reserve it as orphans.
+    reserving: BTreeMap<FileKey, usize>,
     /// The names for which a CREATE is recorded.
     new_names: BTreeSet<NameHash>,
 }
@@ -45,12 +47,18 @@ struct Keys {
     file: FileKey,
     lease: Option<[u8; 32]>,
     deletes_file: bool,
+    reserves_file: bool,
 }
 
 impl Keys {
     fn of(description: &OpenDescription) -> Self {
         let lease = description.lease_id().map(|lease| lease_record_key(lease.client_guid, lease.key));
-        Self { file: description.file, lease, deletes_file: description.deletes_its_file() }
+        Self {
+            file: description.file,
+            lease,
+            deletes_file: description.deletes_its_file(),
+            reserves_file: description.reopens_silently,
+        }
     }
 }
 
@@ -66,6 +74,7 @@ impl KeyFilter {
             leases: BTreeMap::new(),
             deleted: BTreeSet::new(),
             deleting: BTreeMap::new(),
+            reserving: BTreeMap::new(),
             new_names: BTreeSet::new(),
         };
         Self { inner: Mutex::new(inner) }
@@ -195,7 +204,8 @@ impl Inner {
             files.extend(file_of_key(&ANY_FILE));
         }
         let before = std::mem::take(&mut self.deleted);
-        let keys = |file: &FileKey| Keys { file: *file, lease: None, deletes_file: true };
+        let keys =
+            |file: &FileKey| Keys { file: *file, lease: None, deletes_file: true, reserves_file: false };
         files.difference(&before).for_each(|file| self.count_up(keys(file)));
         before.difference(&files).for_each(|file| self.count_down(keys(file)));
         self.deleted = files;
@@ -213,6 +223,10 @@ impl Inner {
             *self.deleting.entry(keys.file).or_default() += 1;
             self.page.insert(FilterKey::DeletedFile(&file_key(keys.file)));
         }
+        if keys.reserves_file {
+            *self.reserving.entry(keys.file).or_default() += 1;
+            self.page.insert(FilterKey::ReservableFile(&file_key(keys.file)));
+        }
         if let Some(lease) = keys.lease {
             *self.leases.entry(lease).or_default() += 1;
             self.page.insert(FilterKey::Lease(&lease));
@@ -222,6 +236,9 @@ impl Inner {
     fn count_down(&mut self, keys: Keys) {
         if keys.deletes_file && drop_one(&mut self.deleting, &keys.file) == 0 {
             self.page.remove(FilterKey::DeletedFile(&file_key(keys.file)));
+        }
+        if keys.reserves_file && drop_one(&mut self.reserving, &keys.file) == 0 {
+            self.page.remove(FilterKey::ReservableFile(&file_key(keys.file)));
         }
         match drop_one(&mut self.files, &keys.file) {
             0 => self.page.remove(FilterKey::File(&file_key(keys.file))),

@@ -27,6 +27,7 @@ pub(crate) fn store_open(intent: Intent, tree_id: u32, value: Vec<u8>) -> Reques
         tree_id,
         deletes_file: false,
         has_created: false,
+        reopens_silently: false,
         file_state,
         groups: None,
     }

@@ -40,7 +40,7 @@ messages! {
     OpenDescription = pb::OpenDescription {
         durable_file_id, create_guid, client_guid, durable_owner, share, path, file, granted_access,
         share_access, create_options, create_action, oplock, oplock_state, durability, byte_range_locks,
-        delete_on_close, position, allocation_size, client_address, file_state, image, tag;
+        delete_on_close, position, allocation_size, client_address, reopens_silently, file_state, image, tag;
         durable_open_timeout = durable_open_timeout_ms
     } + {
         encode(open) {

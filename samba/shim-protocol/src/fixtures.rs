@@ -43,6 +43,7 @@ pub fn requests() -> Vec<Request> {
             tree_id: 7,
             deletes_file: true,
             has_created: true,
+            reopens_silently: true,
             file_state: FILE_STATE,
             groups: None,
         },
@@ -146,7 +147,7 @@ fn before_a_create() -> [Request; 9] {
         Request::InDoubt { open: 7 },
         Request::Deleting { file: [7; 24] },
         Request::Deleted { file: [7; 24], result: Deleted::Failed, status: 0xC000_0022 },
-        Request::Contending { file: [7; 24], access: 1 },
+        Request::Contending { file: [7; 24], access: 1, share_access: 7, client_guid: [3; 16] },
         Request::Creating(crate::Create {
             name: 1,
             client_guid: [2; 16],

@@ -46,7 +46,7 @@ use crate::file::{
 use crate::tdb::{Database, TdbError};
 
 /// The version of this protocol, checked in [`Request::Hello`].
-pub const PROTOCOL: u16 = 17;
+pub const PROTOCOL: u16 = 18;
 
 /// A wildcard file key that no real file has. While at least one file is waiting to be deleted, the sidecar
 /// also marks this key as due for deletion in the shared page. By looking up this key, `smbd` can tell
@@ -161,6 +161,8 @@ pub enum Request {
         deletes_file: bool,
         /// Whether that CREATE made the file.
         has_created: bool,
+        /// Whether the client is Linux, which opens a file again without an error if its reclaim is refused.
+        reopens_silently: bool,
         /// The `FileState` of the file whose handle most recently became durable in this process.
         file_state: FileState,
         /// The groups that the open's user got at logon. Only the shim decodes them.
@@ -394,15 +396,20 @@ pub enum Request {
         /// Whether the client may change the file's data.
         may_write: bool,
     },
-    /// Reports a CREATE for a file that may have a disconnected open with delete-on-close. The user has the
-    /// desired access, and the process holds no chain lock. [`Reply::Retry`] means that the CREATE has ended
-    /// such an open, so the file may be gone. [`Reply::Refuse`] means that the file stays marked for
-    /// deletion.
+    /// Reports a CREATE for a file that may have a disconnected open with delete-on-close, or that an orphan
+    /// may reserve. The user has the desired access, and the process holds no chain lock. [`Reply::Retry`]
+    /// means that the CREATE has ended an open with delete-on-close, so the file may be gone.
+    /// [`Reply::Refuse`] means that the file stays marked for deletion, and [`Reply::Unavailable`] that it is
+    /// reserved.
     Contending {
         /// The key of the file in `locking.tdb`.
         file: [u8; 24],
-        /// The desired access, without generic rights.
+        /// The desired access, without generic rights. MAXIMUM_ALLOWED comes with FILE_READ_DATA.
         access: u32,
+        /// The access that the CREATE allows others.
+        share_access: u32,
+        /// The client that has sent the CREATE.
+        client_guid: [u8; 16],
     },
     /// Reports a CREATE that asks for a durable v2 handle, before Samba carries it out. The process holds no
     /// chain lock. If the CREATE is a replay, the sidecar closes the open of the first attempt. The reply is
@@ -761,7 +768,7 @@ messages!(Request {
     0x06 => Look { database, key },
     0x08 => Break { receiver, message },
     0x0B => Locks { key, released, taken },
-    0x0C => StoreOpen { open, intent, value, tree_id, deletes_file, has_created, file_state, groups },
+    0x0C => StoreOpen { open, intent, value, tree_id, deletes_file, has_created, reopens_silently, file_state, groups },
     0x0E => Handle { open, state },
     0x0F => Changing { file, opens, is_repeated, changes_data, is_dirty },
     0x10 => Synced { file, opens, is_changing, unchanged_until_ns, synced },
@@ -780,7 +787,7 @@ messages!(Request {
     0x20 => Unreported { database, key },
     0x21 => Mirror { database, key, stored },
     0x22 => Locked { open, released, taken, sequences },
-    0x23 => Contending { file, access },
+    0x23 => Contending { file, access, share_access, client_guid },
     0x24 => Creating(create),
     0x25 => NotCreating { name },
     0x26 => Crash { pid },

@@ -302,6 +302,8 @@ pub enum FilterKey<'a> {
     Lease(&'a [u8]),
     /// A [name](crate::Create::name) for which a CREATE is recorded: processes ask before they use it.
     NewName(u64),
+    /// A file with an open that would reserve it as an orphan: processes ask before they open it.
+    ReservableFile(&'a [u8]),
 }
 
 impl FilterKey<'_> {
@@ -316,6 +318,7 @@ impl FilterKey<'_> {
             Self::DeletedFile(file_id) => Key::new(4, file_id),
             Self::Lease(lease) => Key::new(5, lease),
             Self::NewName(name) => Key::new(6, &name.to_be_bytes()),
+            Self::ReservableFile(file_id) => Key::new(7, file_id),
         }
     }
 }
@@ -839,6 +842,11 @@ impl PageReader {
     /// false positive, but never a false negative.
     pub fn may_delete_file(&self, file_id: &[u8]) -> bool {
         self.may_track_file(file_id) && self.may_have(FilterKey::DeletedFile(file_id))
+    }
+
+    /// Whether an orphan possibly reserves the file with this id.
+    pub fn may_reserve_file(&self, file_id: &[u8]) -> bool {
+        self.may_track_file(file_id) && self.may_have(FilterKey::ReservableFile(file_id))
     }
 
     /// Whether a CREATE may be recorded for this [name](crate::Create::name). The answer can be a false

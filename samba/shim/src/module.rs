@@ -52,6 +52,7 @@
 
 mod changes;
 mod closed_files;
+mod contention;
 mod create_contexts;
 mod create_file;
 mod dead_mount;
@@ -111,6 +112,7 @@ pub(crate) use self::create_file::{
 pub(crate) use self::driver::note_break;
 pub(crate) use self::files::{Postponable, closes_only_open, may_postpone};
 pub(crate) use self::locks::hold_back_locks;
+pub(crate) use self::negotiate::is_client_linux;
 pub(crate) use self::own_opens::own_opens;
 pub(crate) use self::persistent_locks::locks_are_read;
 pub(crate) use self::reclaim::{Claimed, is_claiming, is_reclaim, note_claim};

@@ -418,6 +418,7 @@ fn instead_of_storing(
                     tree_id,
                     deletes_file,
                     has_created,
+                    reopens_silently: module::is_client_linux(),
                     file_state,
                     groups,
                 }

@@ -2,20 +2,84 @@
 //!
 //! A tickle ACK prompts an idle client only if the address of its server moves to another machine. Behind a
 //! load balancer, a Kubernetes Service or DFS, no address moves, and the client has to find out by itself.
+//!
+//! Linux never tells a program that its handle was lost. So its orphans always get that time, because a
+//! tickle ACK can be missing too, and they *reserve* their files meanwhile, as persistent handles do.
 
 use core::net::IpAddr;
 
-use crate::state::{ClusterVersion, Millis, Open, State};
+use crate::state::share_mode::{self, ShareMode};
+use crate::state::{AccessMask, ClientGuid, ClusterVersion, FileKey, Millis, NodeId, Open, State};
 
 /// How long an idle client needs at most to notice that its server is silent. The slowest one that we know is
 /// Linux, which gives up after three unanswered ECHO intervals of 60 s (`server_unresponsive`).
 pub(super) const NOTICE_MAX: Millis = Millis(4 * 60 * 1000);
 
+/// A CREATE of an existing file.
+#[derive(Clone, Copy, Debug)]
+pub struct Contender<'a> {
+    /// The file.
+    pub file: FileKey,
+    /// The access that it asks for, and that it allows others.
+    pub mode: ShareMode,
+    /// The client that has sent it.
+    pub client_guid: ClientGuid,
+    /// The address of that client's machine.
+    pub client_address: &'a str,
+}
+
+impl Contender<'_> {
+    /// Whether the CREATE, or what its handle may do, would close `open` if that had no client.
+    fn would_purge(&self, open: &Open) -> bool {
+        let (open, access) = (&open.description, self.mode.0);
+        let changes = AccessMask::WRITE_DATA
+            | AccessMask::APPEND_DATA
+            | AccessMask::DELETE
+            | AccessMask::MAXIMUM_ALLOWED;
+        access.breaks(open.oplock)
+            && (access.0 & changes != 0
+                || open.oplock.caching().has_write_caching()
+                || !open.byte_range_locks.is_empty()
+                || share_mode::excludes(self.mode, (open.granted_access, open.share_access)))
+    }
+}
+
 impl State {
+    /// The opens that would keep `contender` out of its file at `node`, if their own node had died.
+    pub fn reservations<'a>(
+        &'a self,
+        node: NodeId,
+        contender: Contender<'a>,
+    ) -> impl Iterator<Item = &'a Open> {
+        self.opens_of_file_at(node, contender.file).filter(move |open| {
+            let own = &open.description;
+            // A machine has a new ClientGuid after it has restarted. Behind a load balancer, its address may
+            // be that of other machines too.
+            let is_same_machine = own.client_guid == contender.client_guid
+                || (self.moves_addresses() && *own.client_address == *contender.client_address);
+            own.reopens_silently && !is_same_machine && contender.would_purge(open)
+        })
+    }
+
+    /// Whether the node of `open` has died, and its client may not have noticed that yet.
+    #[must_use]
+    pub fn awaits_client(&self, open: &Open) -> bool {
+        let timeout = open.description.durable_open_timeout;
+        match (open.holder(), open.deadline()) {
+            (None, Some(deadline)) => self.now.after(timeout) < deadline,
+            (Some(holder), None) => !self.is_up(holder) && self.time_to_notice(open) > Millis(0),
+            _ => false,
+        }
+    }
+
+    /// Another program may move the addresses, but only Holdfast's own are sure to move.
+    fn moves_addresses(&self) -> bool {
+        self.address_list().is_some_and(|list| !list.is_empty())
+    }
+
     /// The time that is added to the timeout of `open` when its node dies.
     pub(super) fn time_to_notice(&self, open: &Open) -> Millis {
-        // Another program may move the addresses, but only Holdfast's own are sure to move.
-        let is_prompted = self.address_list().is_some_and(|list| !list.is_empty());
+        let is_prompted = self.moves_addresses() && !open.description.reopens_silently;
         // A client on the server's own machine learns of the death from its kernel.
         let client = open.description.client_address.parse::<IpAddr>();
         let is_remote = client.is_ok_and(|address| !address.to_canonical().is_loopback());
@@ -26,22 +90,104 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{DEADLINE, ID, OWNER, OneServer, description};
-    use crate::state::{AddressList, Command, OpenDescription, Request};
+    use crate::fixtures::{DEADLINE, ID, OWNER, OneServer, description, lease};
+    use crate::state::{AddressList, ByteRangeLock, Command, OpenDescription, Request, ShareAccess};
 
     /// For how many milliseconds beyond its timeout an open is kept.
     fn kept_longer(version: ClusterVersion, client: &str, addresses: &[u8], dies: bool) -> u64 {
-        let mut server = OneServer::with_version(version);
-        let list = AddressList { revision: 1, entries: addresses.into(), tag: Vec::new() };
-        server.apply(&Command::SetAddressList(list));
         let open = OpenDescription { client_address: client.into(), ..description(ID.0) };
-        server.ask(Request::ServeShare(open.share.clone()));
-        server.ask(Request::Grant(Box::new(open)));
+        let mut server = server_with(version, open, addresses);
         if !dies {
             server.ask(Request::Disconnect(ID));
         }
-        server.apply(&Command::NodeDown { node: OWNER.node, incarnation: OWNER.incarnation, silence: None });
+        kill(&mut server);
         server.state.open(ID).unwrap().deadline().unwrap().0 - DEADLINE.0
+    }
+
+    const PUBLIC: &[u8] = br#"[{"address":"192.0.2.10"}]"#;
+    const READER: Contender = Contender {
+        file: FileKey { device: 0, inode: 0, extid: 0 },
+        mode: (AccessMask(AccessMask::READ_DATA), ShareAccess(7)),
+        client_guid: ClientGuid([9; 16]),
+        client_address: "192.0.2.8",
+    };
+    const WRITER: Contender =
+        Contender { mode: (AccessMask(AccessMask::WRITE_DATA), ShareAccess(7)), ..READER };
+
+    fn of_linux(caching: u32) -> OpenDescription {
+        let (granted_access, share_access) = (AccessMask(3), ShareAccess(7));
+        let oplock = lease(1, caching);
+        OpenDescription { reopens_silently: true, granted_access, share_access, oplock, ..description(ID.0) }
+    }
+
+    fn server_with(version: ClusterVersion, open: OpenDescription, addresses: &[u8]) -> OneServer {
+        let mut server = OneServer::with_version(version);
+        let list = AddressList { revision: 1, entries: addresses.into(), tag: Vec::new() };
+        server.apply(&Command::SetAddressList(list));
+        server.ask(Request::ServeShare(open.share.clone()));
+        server.ask(Request::Grant(Box::new(open)));
+        server
+    }
+
+    fn kill(server: &mut OneServer) {
+        server.apply(&Command::NodeDown { node: OWNER.node, incarnation: OWNER.incarnation, silence: None });
+    }
+
+    fn keeps_out(state: &State, contender: Contender) -> bool {
+        let contender = Contender { file: description(ID.0).file, ..contender };
+        state.reservations(OWNER.node, contender).any(|open| state.awaits_client(open))
+    }
+
+    #[test]
+    fn an_orphan_of_linux_keeps_out_only_the_other_machines_that_would_close_it() {
+        let after_death = |open, addresses, contender| {
+            let mut server = server_with(ClusterVersion::V7, open, addresses);
+            kill(&mut server);
+            keeps_out(&server.state, contender)
+        };
+        let (rh, rwh) = (3, 7);
+        let byte_range_locks = vec![ByteRangeLock { offset: 0, length: 1, exclusive: true }];
+        let exclusive = Contender { mode: (READER.mode.0, ShareAccess(ShareAccess::READ)), ..READER };
+        let of_attributes = Contender { mode: (AccessMask(0x80), ShareAccess(0)), ..READER };
+        let same_client = Contender { client_guid: of_linux(rwh).client_guid, ..WRITER };
+        let same_address = Contender { client_address: "192.0.2.7", ..WRITER };
+        let cases: [(_, &[u8], _, _); _] = [
+            (of_linux(rwh), PUBLIC, READER, true),
+            (of_linux(rwh), PUBLIC, of_attributes, false),
+            (of_linux(rh), PUBLIC, READER, false),
+            (of_linux(rh), PUBLIC, WRITER, true),
+            (of_linux(rh), PUBLIC, exclusive, true),
+            (OpenDescription { byte_range_locks, ..of_linux(rh) }, PUBLIC, READER, true),
+            (OpenDescription { reopens_silently: false, ..of_linux(rwh) }, b"[]", WRITER, false),
+            (of_linux(rwh), b"[]", same_client, false),
+            (of_linux(rwh), b"[]", same_address, true),
+            (of_linux(rwh), PUBLIC, same_address, false),
+        ];
+        for (number, (open, addresses, contender, expected)) in cases.into_iter().enumerate() {
+            assert_eq!(after_death(open, addresses, contender), expected, "case {number}");
+        }
+    }
+
+    #[test]
+    fn a_file_is_reserved_only_from_the_death_until_linux_must_have_noticed_it() {
+        let mut server = server_with(ClusterVersion::V7, of_linux(7), PUBLIC);
+        assert!(!keeps_out(&server.state, WRITER), "the client can answer a break");
+        kill(&mut server);
+        server.state.now = server.state.now.after(Millis(NOTICE_MAX.0 - 1));
+        assert!(keeps_out(&server.state, WRITER));
+        server.state.now = server.state.now.after(Millis(1));
+        assert!(!keeps_out(&server.state, WRITER));
+
+        let mut server = server_with(ClusterVersion::V7, of_linux(7), PUBLIC);
+        server.ask(Request::Disconnect(ID));
+        kill(&mut server);
+        assert!(!keeps_out(&server.state, WRITER), "it had left before");
+
+        let server = server_with(ClusterVersion::OLDEST, of_linux(7), PUBLIC);
+        assert!(
+            !server.state.open(ID).unwrap().description.reopens_silently,
+            "replicas of 0.4.0 would differ"
+        );
     }
 
     #[test]
@@ -49,7 +195,7 @@ mod tests {
         let (old, new) = (ClusterVersion::OLDEST, ClusterVersion::V7);
         assert_eq!(kept_longer(new, "192.0.2.7", b"[]", true), 240_000);
         assert_eq!(kept_longer(new, "2001:db8::7", b"[]", true), 240_000);
-        assert_eq!(kept_longer(new, "192.0.2.7", br#"[{"address":"192.0.2.10"}]"#, true), 0);
+        assert_eq!(kept_longer(new, "192.0.2.7", PUBLIC, true), 0);
         assert_eq!(kept_longer(new, "192.0.2.7", b"[]", false), 0, "it had left before");
         assert_eq!(kept_longer(new, "::ffff:127.0.0.1", b"[]", true), 0);
         assert_eq!(kept_longer(old, "192.0.2.7", b"[]", true), 0, "replicas of 0.4.0 would differ");

@@ -158,6 +158,9 @@ pub struct OpenDescription {
     pub allocation_size: u64,
     /// The address of the client's machine when it opened the file. Empty if unknown. For operators only.
     pub client_address: Arc<str>,
+    /// Whether the client, if its reclaim is refused, opens the file again without telling its program. Its
+    /// orphan then [reserves](super::State::reservations) the file.
+    pub reopens_silently: bool,
     /// The last synced state of the file, and the changes to the file that SMB servers have announced since.
     /// `None` if the SMB server does not report this information.
     pub file_state: Option<FileState>,

@@ -12,8 +12,9 @@ mod conflicts;
 mod file_state;
 
 use crate::state::{
-    Arbiter, CloseReason, DurableFileId, EventKind, ImageDigest, Millis, Open, OpenDescription, OpenState,
-    Outcome, Owner, Reclaim, Rejection, State, Timestamp, Transition, TransitionKind, Update,
+    Arbiter, CloseReason, ClusterVersion, DurableFileId, EventKind, ImageDigest, Millis, Open,
+    OpenDescription, OpenState, Outcome, Owner, Reclaim, Rejection, State, Timestamp, Transition,
+    TransitionKind, Update,
 };
 
 impl State {
@@ -34,8 +35,14 @@ impl State {
         let state = OpenState::Connected { owner };
         self.keep_reopened_file(description.file);
         self.end_creations(|creation| creation.create_guid == description.create_guid);
-        self.put_open(Open { description: description.clone(), arbiter, state, opened_at: self.now });
+        self.put_open(Open { description: self.to_store(description), arbiter, state, opened_at: self.now });
         Ok(Outcome::Granted)
+    }
+
+    /// Leaves out what a replica of 0.4.0 would not store, as long as the cluster can have one.
+    fn to_store(&self, reported: &OpenDescription) -> OpenDescription {
+        let reopens_silently = reported.reopens_silently && self.has_version(ClusterVersion::V7);
+        OpenDescription { reopens_silently, ..reported.clone() }
     }
 
     pub(super) fn update(&mut self, owner: Owner, update: &Update) -> Result<Outcome, Rejection> {
@@ -64,7 +71,7 @@ impl State {
             // Ignore the file state in the update, and keep the stored value. The server reports changes to
             // the file separately, with `FileChanging` and `FileSynced`.
             let file_state = open.description.file_state.map(|known| known.kept_for(description));
-            let mut description = OpenDescription { file_state, ..description.clone() };
+            let mut description = OpenDescription { file_state, ..self.to_store(description) };
             // Another server may not have seen the holder's last LOCK, and `replaces` does not cover locks.
             if open.holder() != Some(owner) {
                 description.byte_range_locks.clone_from(&open.description.byte_range_locks);

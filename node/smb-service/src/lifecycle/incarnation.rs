@@ -152,7 +152,7 @@ impl Incarnation {
                 return self.reply_about_deletion(request, process).await;
             }
             Request::Contending { .. } | Request::Creating(_) | Request::NotCreating { .. } => {
-                return self.reply_about_create(request, process).await;
+                return self.reply_about_create(request, process, connection.client_address()).await;
             }
             Request::Rehearse { port, ref result } => {
                 if let Ok(client) = connection.client_address().parse::<IpAddr>() {

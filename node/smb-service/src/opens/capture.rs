@@ -86,6 +86,7 @@ struct Create<'a> {
     tree_id: u32,
     deletes_file: bool,
     has_created: bool,
+    reopens_silently: bool,
     file_state: shim_protocol::FileState,
     groups: Option<&'a [u8]>,
 }
@@ -223,14 +224,21 @@ impl Capture {
                     tree_id,
                     deletes_file,
                     has_created,
+                    reopens_silently,
                     file_state,
                     ref groups,
                     ..
                 },
                 _,
             ) => {
-                let create =
-                    Create { tree_id, deletes_file, has_created, file_state, groups: groups.as_deref() };
+                let create = Create {
+                    tree_id,
+                    deletes_file,
+                    has_created,
+                    reopens_silently,
+                    file_state,
+                    groups: groups.as_deref(),
+                };
                 return self.open_stored(intent, value, create, connection).await;
             }
             (Delete { .. }, Scope::Open(open)) => self.open_deleted(open, connection).await?,
@@ -443,8 +451,13 @@ impl Capture {
             CreateOptions(if create.deletes_file { CreateOptions::DELETE_ON_CLOSE } else { 0 });
         let client_address = Arc::clone(connection.client_address());
         let file_state = Some(file_state::from_smbd(create.file_state, is_relaxed));
-        let mut description =
-            OpenDescription { create_options, client_address, file_state, ..image.describe(share) };
+        let mut description = OpenDescription {
+            create_options,
+            client_address,
+            reopens_silently: create.reopens_silently,
+            file_state,
+            ..image.describe(share)
+        };
         // Before Samba 4.23, the records do not have the CreateAction.
         if create.has_created {
             description.create_action = CreateAction::Created;

@@ -551,6 +551,7 @@ pub(crate) fn described(image: &OpenImage, before: &OpenDescription) -> OpenDesc
         create_options: before.create_options,
         create_action: before.create_action,
         client_address: Arc::clone(&before.client_address),
+        reopens_silently: before.reopens_silently,
         // `delete_on_close` means that this particular open has marked the file for deletion. The image shows
         // only whether the file is marked, not by which open. So the image may clear the flag, but must never
         // set it. See `capture::handle_state`.

@@ -215,6 +215,7 @@ fn describe(record: &OpenGlobal, share: ShareName, client_address: Arc<str>) -> 
         position: 0,
         allocation_size: 0,
         client_address,
+        reopens_silently: false,
         file_state: None,
         image: Arc::default(),
         tag: Vec::new(),

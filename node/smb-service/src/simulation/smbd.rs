@@ -482,6 +482,7 @@ impl Smbd {
             tree_id: 1,
             deletes_file: false,
             has_created: false,
+            reopens_silently: false,
             file_state,
             groups: None,
         };

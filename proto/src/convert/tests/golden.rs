@@ -109,6 +109,7 @@ pub(super) fn plain_description() -> OpenDescription {
         position: 15,
         allocation_size: 0,
         client_address: "".into(),
+        reopens_silently: false,
         file_state: None,
         image: vec![16, 17, 18].into(),
         tag: Vec::new(),

@@ -19,8 +19,8 @@ use super::own_opens::own_opens;
 use super::unsynced::{self, Part};
 use super::wanted::{OPEN, Wanted};
 use super::{
-    closed_files, deletion, depot, driver, evictions, files, files_at_rest, groups, locks, lookups, reclaim,
-    replay, stale_leases, stamp, sticky_time, sync, tree_connect,
+    closed_files, contention, deletion, depot, driver, evictions, files, files_at_rest, groups, locks,
+    lookups, reclaim, replay, stale_leases, stamp, sticky_time, sync, tree_connect,
 };
 use crate::abi::cookie::DurableFlag;
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Name};
@@ -182,7 +182,8 @@ pub(super) unsafe extern "C" fn create_file(
         // SAFETY: `lease` is null or a `struct smb2_lease`, and `conn` is the tree connect of a client.
         let (lease, asks) = unsafe { (lease_key(conn, lease), asks_for_handle_caching(oplock, lease)) };
         let may_be_durable = asks && options & DIRECTORY == 0;
-        let wanted = Wanted { conn, directory, name, access, disposition, lease, may_be_durable };
+        let wanted =
+            Wanted { conn, directory, name, access, share_access, disposition, lease, may_be_durable };
         match before_open(handle, &wanted, is_requested) {
             Ok(is_made) => is_made_earlier = is_made,
             Err(status) => return status,
@@ -274,7 +275,7 @@ fn before_open(handle: Handle, wanted: &Wanted, is_requested: bool) -> Result<bo
     }
     // A replay comes first, because the open of its first attempt must not count as a conflict.
     let is_made_earlier = is_requested && replay::before_open(handle, wanted);
-    if is_requested && wanted.file().is_some() && deletion::end_conflicting_opens(wanted)? {
+    if is_requested && wanted.file().is_some() && contention::settle(wanted)? {
         return Ok(replay::before_open(handle, wanted));
     }
     deletion::check_open(conn, name, false).map(|()| is_made_earlier)

@@ -19,11 +19,10 @@ use std::time::Duration;
 
 use durability::Comparison;
 use shim_protocol::paths::{ConfiguredPath, OUTSIDE_SHARE, RelativePath, ShareRoot};
-use shim_protocol::{ANY_FILE, Deleted, Deletion, Refusal, Reply, Request, TdbError};
+use shim_protocol::{ANY_FILE, Deleted, Deletion, Refusal, Reply, Request};
 
 use super::impersonation::{as_user, connect, session_of, share_named};
 use super::mark::{self, Occasion};
-use super::wanted::Wanted;
 use super::{examination, stamp, sync, tree_connect};
 use crate::abi::smbd::{self, Close, Conn, FileId, Fsp, Name};
 use crate::abi::status::{self, Status, checked};
@@ -68,37 +67,6 @@ pub(super) fn before_open(conn: Conn) {
     {
         connection::ask(&Request::Opening { file: ANY_FILE, path: share, may_write: false });
     }
-}
-
-/// Lets the sidecar end the disconnected delete-on-close opens that conflict with a CREATE, and waits until
-/// the file is deleted. Samba would purge these opens too, but would then open the file. Returns whether the
-/// file is gone. Fails if such an open stays, and has marked the file for deletion.
-pub(super) fn end_conflicting_opens(wanted: &Wanted) -> Result<bool, Status> {
-    let Wanted { conn, name, .. } = *wanted;
-    let may_be_deleted =
-        |file: &FileId| self_fence::page().is_some_and(|page| page.may_delete_file(&file.key()));
-    let file = wanted.file().filter(|file| name.stream().is_none() && may_be_deleted(file));
-    let (Some(file), Some(directory), Some(fsp)) = (file, wanted.directory, name.handle()) else {
-        return Ok(false);
-    };
-    let access = wanted.specific_access();
-    // SAFETY: both handles exist.
-    if unsafe { smbd::smbd_check_access_rights_fsp(directory, fsp, false, access) } != status::SUCCESS {
-        return Ok(false);
-    }
-    let request = Request::Contending { file: file.key(), access };
-    let is_gone = match connection::ask(&request) {
-        Some(Reply::Refuse { tdb_error: TdbError::Exists }) => return Err(status::DELETE_PENDING),
-        Some(Reply::Retry) => {
-            conn.find(&Frame::new(), name.path()).err() == Some(status::OBJECT_NAME_NOT_FOUND)
-        }
-        _ => false,
-    };
-    if is_gone {
-        // SAFETY: Samba has not begun to open the file.
-        unsafe { name.forget_file() };
-    }
-    Ok(is_gone)
 }
 
 /// Asks the sidecar whether a client may open the file `name`, if a deletion of that file may be due. If

@@ -117,6 +117,11 @@ unsafe extern "C" fn gnutls_hash(hash: Opaque, data: *mut u8, len: usize) -> c_i
     unsafe { gnutls::gnutls_hash(hash, data, len) }
 }
 
+/// Whether this process serves Linux, and has told it to reclaim all handles when it reconnects.
+pub(crate) fn is_client_linux() -> bool {
+    IS_LINUX.get()
+}
+
 /// Holds a NEGOTIATE of SMB 3.1.1 while its client's handles wait for a fence.
 fn wait_for_fence() {
     if self_fence::page().is_some_and(|page| page.must_ask_before_opens())
