@@ -61,7 +61,7 @@ release:
 
 # The images `holdfast` and `holdfast-samba`, with Docker or podman.
 images:
-	cargo build --release --locked -p node -p shim
+	cargo build --release --locked -p holdfast -p shim
 	packaging/images $${CARGO_TARGET_DIR:-target}/release
 
 # The pictures of the README. Needs root, Samba, chromium and fonts-liberation.

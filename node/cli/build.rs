@@ -12,13 +12,13 @@ use walkdir::{DirEntry, WalkDir};
 
 /// The source files and directories whose messages can appear in a log or in the status output.
 const SOURCES: [&str; 7] = [
-    "../node",
-    "../proto/src",
-    "../samba/clusterd/src",
-    "../samba/shim-protocol/src",
-    "../samba/shim/src/abi/syslog.rs",
-    "../samba/src",
-    "../statedb/src",
+    "../../node",
+    "../../proto/src",
+    "../../samba/clusterd/src",
+    "../../samba/shim-protocol/src",
+    "../../samba/shim/src/abi/syslog.rs",
+    "../../samba/records/src",
+    "../../statedb/src",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -32,7 +32,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         // declares its module.
         println!("cargo::rerun-if-changed={}", path.display());
         // Panic messages include the path of the source file, so add the path to the allowed phrases.
-        phrases.insert(path.strip_prefix("..")?.display().to_string());
+        phrases.insert(path.strip_prefix("../..")?.display().to_string());
         let text = fs::read_to_string(&path)?;
         let code = text.split("\nmod tests {").next().unwrap_or_default();
         // If the file does not parse, skip it and leave it to the compiler to report the syntax error.

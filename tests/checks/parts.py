@@ -25,7 +25,7 @@ OTHER_SAMBA = r"test(/::4\.\d+$/)"
 ACCEPTANCE = rf"test(/^\[(ci|long)/) - {OTHER_SAMBA}"
 MANUAL = rf"test(/^\[manual/) - {OTHER_SAMBA}"
 ALONE = r"test(/, alone\]/)"
-MODELS = "package(/-model$/)"
+MODELS = "package(models)"
 LONG_SIMULATIONS = "simulation::long_"
 # Not tests, but the child processes of tests.
 CHILDREN = "test(/::(one_case$|child_that_)/)"
@@ -177,7 +177,7 @@ def release_parts(packages):
 def optimised(command):
     """Gives a step of the search optimised programs. They build faster than those of the packages."""
     command = with_binaries(command, TARGET / "release")
-    return replace(command, line=f"cargo build --release -p node -p shim && {command.line}")
+    return replace(command, line=f"cargo build --release -p holdfast -p shim && {command.line}")
 
 
 def new_seed():
@@ -251,21 +251,21 @@ def search_sambas():
 
 def batches(tests, variable, file):
     """Divides the cases in `file` among ten steps."""
-    lines = Path("tests/tests", file).read_text().splitlines()
+    lines = Path("tests/acceptance/tests", file).read_text().splitlines()
     names = [line.split("|")[0].strip() for line in lines if line[:1].isalnum()]
     for first in range(10):
         yield optimised(with_variables(nextest(tests), **{variable: " ".join(names[first::10])}))
 
 
 def search_models():
-    for manifest in sorted(Path("tests").glob("*-model/Cargo.toml")):
-        command = cargo_test(f"--release -p {manifest.parent.name} -- --include-ignored")
+    for model in ["raft", "records"]:
+        command = cargo_test(f"--release -p models {model}:: -- --include-ignored")
         yield with_variables(command, HOLDFAST_SEED=new_seed())
 
 
 def search_mutants():
     output = shlex.quote(str(TARGET / "search"))
-    crates = "-p statedb -p remediation -p verdict"
+    crates = "-p statedb -p remediation -p health -p shim-core"
     files = "-e 'statedb/src/store*' -e 'statedb/src/store/**' -e invariants.rs -e fixtures.rs"
     # The exit code 3 says that a mutant has made a test hang. Such a mutant is caught.
     only_hung = f"{{ test $? = 3 && test ! -s {output}/mutants.out/missed.txt; }}"

@@ -71,7 +71,7 @@ def from_guide(page, start):
 def assert_shown(page, start, printed):
     """Compares real output with the first `text` block after a command of a guide, and returns the output.
 
-    The rule for variable parts is that of `shows` in tests/tests/guide.rs.
+    The rule for variable parts is that of `shows` in tests/acceptance/tests/guide.rs.
     """
 
     def normalise(line):
@@ -189,7 +189,7 @@ def load_image(name, engine, load):
 def start_ceph():
     """Starts a CephFS with /projects. /srv/ceph gets the files that a node needs in /etc/ceph."""
     os.makedirs("/run/ceph")
-    assert daemon("ceph", f"timeout 120 sh -e /sources/tests/src/cluster_fs/ceph.sh {HOST}").wait() == 0
+    assert daemon("ceph", f"timeout 120 sh -e /sources/tests/harness/src/cluster_fs/ceph.sh {HOST}").wait() == 0
     sh(from_guide("operating/cephfs.md", "ceph auth"))
     sh("""mkdir /srv/ceph
           cp /etc/ceph/{ceph.conf,ceph.client.holdfast.keyring} /srv/ceph

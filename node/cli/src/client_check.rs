@@ -7,10 +7,10 @@
 use std::collections::BTreeSet;
 
 use anyhow::Context;
+use health::check_scripts::{KINDS, PREFIX, is_optional, is_unlinked, parts};
 use proto::pb::ops::v1::{HandlesRequest, Survival};
 use serde::Serialize;
 use statedb::{Open, OpenState};
-use verdict::check_scripts::{KINDS, PREFIX, is_optional, is_unlinked, parts};
 
 use super::connect::Connection;
 use super::handles::why_lost;

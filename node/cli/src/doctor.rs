@@ -78,7 +78,7 @@ fn examine(doctor: &Doctor, findings: &mut Findings) -> Result<(Severity, String
     for cell in own.flat_map(|node| &node.obligations).filter(|cell| cell.standing() == Standing::Proved) {
         let age = cell.proved_ms_ago.map(|ms| format!(" {} ago", super::output::length(ms)));
         findings.ok(
-            &verdict::name_of(cell.obligation().as_str_name()),
+            &health::name_of(cell.obligation().as_str_name()),
             format!("proved{}", age.unwrap_or_default()),
         );
     }

@@ -248,8 +248,8 @@ impl Drill<'_> {
         // normal if the other node is a standby, because a cluster manager starts the standby's `smbd` only
         // during the failover.
         let is_harmless = |warning: &str| {
-            warning == verdict::drain::NO_RUNNING_TARGET
-                || (warning.ends_with(verdict::drain::ARE_LOST) && only_scripts_lose_files(&checked))
+            warning == health::drain::NO_RUNNING_TARGET
+                || (warning.ends_with(health::drain::ARE_LOST) && only_scripts_lose_files(&checked))
         };
         let mut warnings = checked.warnings.iter().filter(|warning| !is_harmless(warning));
         if let Some(warning) = warnings.next() {

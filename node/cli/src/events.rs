@@ -14,7 +14,7 @@ use super::output::{
     terminal_width,
 };
 use super::query::Query;
-use crate::cli::connect::Connection;
+use crate::connect::Connection;
 
 /// Which events to show.
 #[derive(Debug, Args)]

@@ -14,7 +14,7 @@ use super::close_reasons::explained;
 use super::names;
 use super::output::{Rows, local_time, number_of_handles, printable, rfc3339};
 use super::query::Query;
-use crate::cli::connect::Connection;
+use crate::connect::Connection;
 
 /// The maximum number of handles that are shown without `--all`. Lost handles are listed first, followed by
 /// the handles that were closest to expiring when they were reclaimed.

@@ -22,7 +22,7 @@ use super::output::{
     Output, Reader, Rows, json_lines, length, local_time, number_of_handles, print, printable, rfc3339,
 };
 use super::query::Query;
-use crate::cli::connect::{Connection, Target};
+use crate::connect::{Connection, Target};
 
 /// The arguments of `holdfast handles`. The subcommand is optional.
 #[derive(Debug, Args)]
@@ -297,7 +297,7 @@ pub(super) fn open_json((open, prediction): &Listed, clock: Clock, names: &UserN
         "dirty": description.is_dirty(),
         "would_survive": would_survive(*prediction).0,
         "would_survive_reason": would_survive(*prediction).1,
-        "survival": verdict::name_of(prediction.survival().as_str_name()),
+        "survival": health::name_of(prediction.survival().as_str_name()),
     })
 }
 

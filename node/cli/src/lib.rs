@@ -4,6 +4,9 @@
 //! the list of subcommands and the exit codes. Subcommands reach a node through [`connect`]. On that node,
 //! `api/rpc/ops.rs` handles their calls.
 
+#![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test waits for its tasks"))]
+
 mod activation;
 mod addresses;
 mod archive;

@@ -9,5 +9,5 @@ fn main() -> ExitCode {
     if let Some(commit) = option_env!("HOLDFAST_COMMIT").filter(|commit| !commit.is_empty()) {
         daemon::set_commit(commit);
     }
-    node::cli::main(ClusterVersion::NEWEST)
+    holdfast::main(ClusterVersion::NEWEST)
 }

@@ -17,7 +17,7 @@ use super::handles::{self, user_names, why_lost};
 use super::output::{Output, Rows, number_of_handles, print, printable};
 use super::query::Query;
 use super::{membership, names, status};
-use crate::cli::connect::{Connection, Target};
+use crate::connect::{Connection, Target};
 
 /// How often the progress of a drain is polled.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -291,7 +291,7 @@ fn drain_json(id: u64, checked: &DrainNodeResponse, moved: Option<&Failover>) ->
     let file = |open: &NonDurableOpen| json!({ "path": open.path, "user_sid": open.user });
     let handle = |(open, reason): (Open, Survival)| {
         let id = open.description.durable_file_id.to_string();
-        json!({ "id": id, "file": handles::file(&open), "survival": verdict::name_of(reason.as_str_name()) })
+        json!({ "id": id, "file": handles::file(&open), "survival": health::name_of(reason.as_str_name()) })
     };
     json!({
         "node_id": id,

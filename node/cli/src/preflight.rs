@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use anyhow::ensure;
 use clap::Args;
 use daemon::setup::inspection::Inspection;
+use health::facts::{Difference, compare};
 use proto::pb::join::v1::Preview;
 use smb_service::config::SambaConfig;
 use smb_service::installation::SHIM;
 use support::health_warning::{Effect, Topic};
-use verdict::facts::{Difference, compare};
 
 use super::findings::{Findings, Grade, text};
 use super::output::print;

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::names;
 use super::output::{Output, json_lines, print};
-use crate::cli::connect::{Connection, Target, ask};
+use crate::connect::{Connection, Target, ask};
 
 /// The node to query, and the output format.
 #[derive(Debug, Args)]

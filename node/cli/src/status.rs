@@ -4,17 +4,17 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use health::name_of;
 use proto::pb::ops::v1::{
     Cell, Finding, Level, NodeStatus, ShareStatus, StatusRequest, StatusResponse, Wait,
 };
 use serde_json::{Value, json};
-use verdict::name_of;
 
 use super::findings::Severity;
 use super::names;
 use super::output::{Rows, bytes, length, number_of_handles, printable, rfc3339};
 use super::query::Query;
-use crate::cli::connect::Connection;
+use crate::connect::Connection;
 
 /// The maximum number of shares that `holdfast status` shows, since a site may have one share per user.
 /// `holdfast shares` lists them all.
@@ -389,7 +389,7 @@ fn copy_lines(share: &ShareStatus) -> impl Iterator<Item = String> {
     share.placement.iter().flat_map(|placement| &placement.copies).map(|it| {
         let age = it.copy.and_then(|copy| copy.synced_unix_ms);
         let age =
-            age.map_or("unknown".to_owned(), |at| verdict::ago(support::os::unix_ms().saturating_sub(at)));
+            age.map_or("unknown".to_owned(), |at| health::ago(support::os::unix_ms().saturating_sub(at)));
         let site = names::added_to(&statedb::Site(it.site).to_string());
         format!("Delayed copy of {} at {site}, last synchronised: {age}\n", printable(&share.share))
     })

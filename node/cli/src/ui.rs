@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::output::print;
 use super::{events, failovers, handles, status};
-use crate::cli::connect::{Connection, Target, ask};
+use crate::connect::{Connection, Target, ask};
 
 const HTML: &str = include_str!("ui.html");
 

@@ -283,7 +283,7 @@ mod tests {
     }
 
     async fn read(subscription: &mut Subscription) -> Result<Vec<u64>, Missed> {
-        let read = timeout(wait::LIMIT, subscription.read()).await.expect("it does not hang");
+        let read = timeout(runner::wait::LIMIT, subscription.read()).await.expect("it does not hang");
         read.map(|events| events.iter().map(|dated| dated.event.sequence).collect())
     }
 

@@ -40,8 +40,8 @@
 //! The nodes run the real code of `holdfast run`, from the storage layer up to the code that handles an SMB
 //! server's requests. They use either the `default` or the `fast` timing profile. They get their connections,
 //! their threads and their Raft log from [`crate::os`]. The libc functions for clocks and random numbers are
-//! replaced (`tests/seeds`). Each node has its own tokio runtime, and the clock of that runtime moves only
-//! when the simulator advances it. One simulated second takes about a second of processor time.
+//! replaced (`tests/runner/src/seeds.rs`). Each node has its own tokio runtime, and the clock of that runtime
+//! moves only when the simulator advances it. One simulated second takes about a second of processor time.
 //!
 //! # What a seed reproduces
 //!
@@ -68,7 +68,7 @@ mod process;
 mod smb_server;
 mod world;
 
-use seeds::{assert_all_pass, run};
+use runner::seeds::{assert_all_pass, run};
 
 use self::world::{GRAY_SEEDS, RESIZE_SEEDS, SLOW_ELECTION_SEED, World};
 
@@ -81,7 +81,7 @@ const LONG_SEEDS: [u64; 5] = [8, 49, 50, 152, 2_001_839];
 
 #[test]
 fn no_promise_is_broken_by_faults_and_every_cluster_recovers() {
-    assert_all_pass(seeds::named_or(SEEDS));
+    assert_all_pass(runner::seeds::named_or(SEEDS));
 }
 
 #[test]
@@ -115,13 +115,15 @@ fn a_seed_does_the_same_in_each_run() {
 #[test]
 #[ignore = "the other tests start it, each time in a new process"]
 fn one_case() {
-    let Some(seed) = seeds::case() else { return };
+    let Some(seed) = runner::seeds::case() else { return };
     let seed = seed.parse().expect("the other tests set a number");
     // Create the directory before the simulation starts. During the simulation, random names depend on the
     // seed, so two runs could choose the same directory.
     let dir = world::directory();
-    seeds::simulate(seed, crate::raft::NOISY_TARGETS_FILTER, || match World::run(seed, dir.path()) {
+    runner::seeds::simulate(seed, crate::raft::NOISY_TARGETS_FILTER, || match World::run(seed, dir.path()) {
         Ok(summary) => summary,
         Err((violation, events)) => panic!("{}\nseed {seed}: {violation}", events.join("\n")),
     });
 }
+
+runner::replace_clocks_and_random_numbers!();

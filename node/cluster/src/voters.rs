@@ -1,7 +1,8 @@
 //! Which nodes vote, what a quorum is, and when the voters change. See `docs/internals/consensus.md`.
 //!
 //! The voters are part of Raft's membership. The other nodes are learners: they have the log and may serve.
-//! This file has no clock and no I/O, and depends only on `std`, because `tests/raft-model` compiles it.
+//! This file has no clock and no I/O, and depends only on `std`, because `tests/models/src/raft.rs` compiles
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -27,8 +27,17 @@ use tracing_subscriber::filter::ParseError;
 static NAMES: Mutex<BTreeMap<u64, String>> = Mutex::new(BTreeMap::new());
 
 /// The crates of the sidecar. The target of a log message begins with the name of its crate.
-pub const SIDECAR_CRATES: [&str; 9] =
-    ["node", "cluster", "daemon", "remediation", "smb_service", "steering", "storage", "support", "verdict"];
+pub const SIDECAR_CRATES: [&str; 9] = [
+    "holdfast",
+    "cluster",
+    "daemon",
+    "remediation",
+    "smb_service",
+    "steering",
+    "storage",
+    "support",
+    "health",
+];
 
 /// The log format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]

@@ -580,7 +580,7 @@ mod tests {
         assert!(failure.contains("not ended"), "{failure}");
         let started = fs::read_to_string(path.with_file_name("50-test.pid")).unwrap();
         let started: u32 = started.trim().parse().unwrap();
-        wait::until!(crate::process::processes::is_ending(started), "the end of its child");
+        runner::wait::until!(crate::process::processes::is_ending(started), "the end of its child");
     }
 
     /// The first script imitates `ctdb disable`, which hangs if another node dies while it runs.

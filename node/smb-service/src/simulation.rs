@@ -101,7 +101,7 @@ impl Simulation<'_> {
             process.is_none_or(|pid| world(|world| world.processes.contains_key(&pid)))
                 && future.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending()
         });
-        assert_eq!(seeds::first_panic(), None);
+        assert_eq!(runner::seeds::first_panic(), None);
     }
 
     fn run_for(&mut self, ms: u64) {
@@ -216,7 +216,7 @@ impl goldenscript::Runner for Simulation<'_> {
 fn each_script_has_its_golden_output() {
     let scripts = Path::new(SCRIPTS).read_dir().expect("the scripts are there").flatten();
     let failed: String =
-        scripts.filter_map(|script| seeds::run(script.file_name().display()).err()).collect();
+        scripts.filter_map(|script| runner::seeds::run(script.file_name().display()).err()).collect();
     assert!(failed.is_empty(), "{failed}");
 }
 
@@ -224,27 +224,27 @@ fn each_script_has_its_golden_output() {
 fn no_fault_on_sambas_path_breaks_a_promise() {
     // Each of the individually listed seeds once found a race. A change to the code can alter what a seed
     // does, so use a script for a race that must stay covered.
-    seeds::assert_all_pass(seeds::named_or(
+    runner::seeds::assert_all_pass(runner::seeds::named_or(
         (0..20).chain(SEEDS_WITH_BREAKS..SEEDS_WITH_BREAKS + 10).chain([59, 288, 314, 540, 1799]),
     ));
 }
 
 #[test]
 fn a_seed_does_the_same_in_each_run() {
-    let [first, second] = [(); 2].map(|()| seeds::run(1).expect("it breaks no promise"));
+    let [first, second] = [(); 2].map(|()| runner::seeds::run(1).expect("it breaks no promise"));
     assert_eq!(first, second);
 }
 
 #[test]
 #[ignore = "the other tests start it, each time in a new process"]
 fn one_case() {
-    let Some(case) = seeds::case() else { return };
+    let Some(case) = runner::seeds::case() else { return };
     let seed = case.parse().ok();
     let dir = tempfile::tempdir().expect("a directory");
     let testparm = dir.path().join("testparm");
     crate::write_script(&testparm, "echo '[global]\n[strict]\npath = /strict\n[relaxed]\npath = /relaxed'");
     let smb_conf = SambaConfig::read(&testparm, dir.path()).expect("a configuration");
-    seeds::simulate(seed.unwrap_or_default(), "error", || {
+    runner::seeds::simulate(seed.unwrap_or_default(), "error", || {
         World::begin(dir.path());
         let mut simulation = Simulation { smb_conf: &smb_conf, sidecars: BTreeMap::new(), tasks: Vec::new() };
         NODES.for_each(|node| _ = simulation.happen("start", node));
@@ -261,3 +261,5 @@ fn one_case() {
         })
     });
 }
+
+runner::replace_clocks_and_random_numbers!();

@@ -72,7 +72,7 @@ mod tests {
         const PAUSE: Duration = Duration::from_millis(20);
         let pending = Pending::default();
         let oldest = pending.begin();
-        wait::blocking_let_pass("the age of the operation", PAUSE);
+        runner::wait::blocking_let_pass("the age of the operation", PAUSE);
         drop(pending.begin());
         let newest = pending.begin();
         assert!(pending.age() >= PAUSE);

@@ -11,7 +11,7 @@
 //! |---|---|
 //! | `server` | one event loop: Samba's requests, the messages of members, the sidecar's updates |
 //! | `records` | runs `protocol` for each volatile record, under its chain lock |
-//! | `protocol` | who owns a volatile record. Pure, and checked by `tests/record-model` |
+//! | `protocol` | who owns a volatile record. Pure, and checked by `tests/models/src/records.rs` |
 //! | `persistent`, [`transfer`] | the files of the persistent databases; import and export |
 //! | `numbering` | the numbers by which Samba knows the nodes |
 //! | `tool`, `refusal` | the commands of `ctdb`; telling a process why it is refused |

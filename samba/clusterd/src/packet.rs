@@ -1,4 +1,5 @@
-//! The server's side of the packets on ctdbd's socket. `samba/src/ctdb/packet.rs` describes their header.
+//! The server's side of the packets on ctdbd's socket. `samba/records/src/ctdb/packet.rs` describes their
+//! header.
 //!
 //! In this module, a packet does not include its leading length field. Numbers are in native byte order.
 

@@ -122,7 +122,7 @@ mod tests {
             fs::write(dir.path().join("smbd.pid"), child.id().to_string()).unwrap();
             // Wait for the environment, which appears in `/proc` slightly later than the new program.
             let environment = format!("/proc/{}/environ", child.id());
-            wait::blocking_until!(!fs::read(&environment).unwrap().is_empty(), "its environment");
+            runner::wait::blocking_until!(!fs::read(&environment).unwrap().is_empty(), "its environment");
             Self { child, dir }
         }
 
@@ -159,7 +159,7 @@ mod tests {
         let mut ended = Sleeping::start("smbd", &[]);
         ended.child.kill().unwrap();
         // The process is now a zombie, which must not be found either.
-        wait::blocking_until!(ended.find().is_none(), "its end");
+        runner::wait::blocking_until!(ended.find().is_none(), "its end");
         ended.child.wait().unwrap();
         assert_eq!(ended.find(), None);
         fs::write(ended.dir.path().join("smbd.pid"), "no number").unwrap();

@@ -226,7 +226,7 @@ mod tests {
             let first = open("smbXsrv_client_global.tdb");
             let mut child = Command::new(&smbd).arg("600").stdin(first).stdout(open(last)).spawn().unwrap();
             let program = of_process(child.id(), "exe");
-            wait::blocking_until!(fs::read_link(&program).unwrap().ends_with("smbd"), "its exec");
+            runner::wait::blocking_until!(fs::read_link(&program).unwrap().ends_with("smbd"), "its exec");
             let found = Search::default().find();
             child.kill().and_then(|()| child.wait()).unwrap();
             assert_eq!(found.iter().any(|stranger| stranger.pid == child.id()), is_found, "{last}");

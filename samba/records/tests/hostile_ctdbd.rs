@@ -7,6 +7,7 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use runner::wait;
 use samba::CtdbError;
 use samba::ctdb::{Connection, DatabaseId};
 

@@ -68,28 +68,3 @@ mod connection;
 mod module;
 mod records;
 mod self_fence;
-
-/// The shared object that cargo built together with the running test or program.
-///
-/// Cargo builds every crate type of a library that another crate depends on, and puts the shared object into
-/// `target/<profile>/build/shim/<hash>/out`. Tests and programs run from somewhere in `target/<profile>`.
-///
-/// # Errors
-///
-/// Fails if the shared object has not been built.
-pub fn built_library_path() -> std::io::Result<std::path::PathBuf> {
-    const FILE: &str = "libholdfast_tdb.so";
-    let program = std::env::current_exe()?;
-    let builds = program.ancestors().find_map(|directory| directory.join("build/shim").read_dir().ok());
-    let built = builds.into_iter().flatten().flatten().map(|build| build.path().join("out").join(FILE));
-    // Take the newest file, because the program's directory may contain a stale copy from an earlier build.
-    built
-        .chain([program.with_file_name(FILE)])
-        .filter_map(|path| Some((path.metadata().ok()?.modified().ok()?, path)))
-        .max()
-        .map(|(_, path)| path)
-        .ok_or_else(|| {
-            let message = format!("no {FILE} beside {}: build the crate `shim` first", program.display());
-            std::io::Error::new(std::io::ErrorKind::NotFound, message)
-        })
-}

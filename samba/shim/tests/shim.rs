@@ -8,6 +8,7 @@ mod support;
 use std::io::Read;
 use std::time::{Duration, Instant};
 
+use runner::wait;
 use shim_protocol::frame::HEADER_LEN;
 use shim_protocol::{Database, FilterKey, NodeSlot, Prelude, Record, RecordKey, Reply, Request, TdbError};
 use support::{CTDB_HEADER, Program, Rig, SELF_FENCE_TICK, TRACKED, clustered, service, store};

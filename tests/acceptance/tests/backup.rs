@@ -3,7 +3,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use node::node_file::{Initial, NodeFile};
+use daemon::node_file::{Initial, NodeFile};
 use statedb::ClusterVersion;
 use tempfile::TempDir;
 
@@ -46,7 +46,7 @@ fn dir_of(cluster: &Cluster, node: usize) -> &Path {
 /// Kills a node, and removes its configuration and its data.
 fn lose(cluster: &mut Cluster, node: usize) {
     cluster.kill(node).unwrap();
-    let config = node::config::Config::load(cluster.config_file(node)).unwrap();
+    let config = daemon::config::Config::load(cluster.config_file(node)).unwrap();
     fs::remove_dir_all(config.node.memory_dir.unwrap()).unwrap();
     fs::remove_dir_all(dir_of(cluster, node)).unwrap();
 }
@@ -96,7 +96,7 @@ async fn the_first_machine_is_restored_and_rejoins_instead_of_forming_a_second_c
     for (file, mode) in [(hook, 0o755), (pki.join("ca.key"), 0o600), (backups.file(0).into(), 0o600)] {
         assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, mode, "{file:?}");
     }
-    node::cluster::net::pki::Authority::at(&pki).revoke(&["node-3".parse().unwrap()]).unwrap();
+    cluster::net::pki::Authority::at(&pki).revoke(&["node-3".parse().unwrap()]).unwrap();
 
     // Restore the node again while its peers are down. It must wait for them instead of forming a new
     // cluster.
@@ -172,7 +172,7 @@ async fn a_restore_overwrites_no_node_and_writes_nothing_unexpected() {
     assert_fails(cluster.run(0, &["backup", &file]).await, "exists");
     assert_fails(cluster.run(0, &restore).await, "a sidecar runs");
     assert_fails(cluster.run(1, &restore).await, "--config");
-    wait::until!(node::cluster::raft::backup::of_directory(&data_dir(&cluster, 0)), "the stored membership");
+    wait::until!(cluster::raft::backup::of_directory(&data_dir(&cluster, 0)), "the stored membership");
     cluster.kill(0).unwrap();
     assert_fails(cluster.run(0, &restore).await, "has the data of a node");
     let offline = cluster.holdfast(0, &["backup", &format!("{file}.offline")]).output().unwrap();

@@ -63,7 +63,7 @@ impl Machine {
         let _ = fs::remove_file(&pid_file);
         let log = fs::File::create(shared.join(format!("{name}.log"))).unwrap();
         let mut boot = Command::new("unshare");
-        boot.args(namespaces).arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("machine/boot"));
+        boot.args(namespaces).arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../machine/boot"));
         boot.arg(name).arg(shared).stdout(log.try_clone().unwrap()).stderr(log);
         let copy = ProcessGroup::spawn(boot).unwrap();
         let pid = wait::blocking_until!(
@@ -322,7 +322,7 @@ pub(crate) fn update_samba(section: &str, machines: &[Machine]) {
 
 /// Builds the Debian package in `dir`, from the binaries that were already built for the tests.
 pub(crate) fn package(dir: &Path) {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
     let source = dir.join("holdfast");
     fs::create_dir(&source).unwrap();
     let copy = r#"cp -r *.md LICENSE-* debian deploy docs packaging "$0""#;
@@ -330,9 +330,8 @@ pub(crate) fn package(dir: &Path) {
 
     let built = dir.join("built");
     fs::create_dir(&built).unwrap();
-    let holdfast =
-        harness::shipped("holdfast").unwrap_or_else(|| Path::new(PROGRAM).with_file_name("holdfast"));
-    assert!(holdfast.exists(), "{} is missing: cargo build -p node", holdfast.display());
+    let holdfast = harness::shipped("holdfast").unwrap_or_else(|| runner::built::file("holdfast"));
+    assert!(holdfast.exists(), "{} is missing: cargo build -p holdfast", holdfast.display());
     std::os::unix::fs::symlink(holdfast, built.join("holdfast")).unwrap();
     let shim = harness::shim().unwrap();
     std::os::unix::fs::symlink(shim, built.join("libholdfast_tdb.so")).unwrap();

@@ -3,14 +3,12 @@
 
 use std::{sync::Arc, time::SystemTime};
 
-use node::{
-    cli::connect::Target,
-    cluster::net::{
-        pki::Authority,
-        tls::{self, CA_FILE, CERTIFICATE_FILE, KEY_FILE, REVOKED_FILE},
-    },
-    config::Config,
+use cluster::net::{
+    pki::Authority,
+    tls::{self, CA_FILE, CERTIFICATE_FILE, KEY_FILE, REVOKED_FILE},
 };
+use daemon::config::Config;
+use holdfast::connect::Target;
 use proto::pb::{
     handles::v1::{AttachRequest, handle_service_client::HandleServiceClient},
     ops::v1::{ChangeSettingsRequest, Setting, StatusRequest, ops_client::OpsClient},
@@ -174,7 +172,7 @@ async fn a_node_speaks_only_for_itself(cluster: &Cluster) {
     let node_2 = cluster.tls_dir(1);
     let mut client = RaftClient::new(connect(cluster, &node_2).await);
     let cluster =
-        node::cluster::identity::checksum(&Config::load(cluster.config_file(0)).unwrap().cluster.name).into();
+        cluster::identity::checksum(&Config::load(cluster.config_file(0)).unwrap().cluster.name).into();
     let mut ask = async |from| {
         let newest_version = ClusterVersion::NEWEST.0;
         let envelope = raft::Envelope { cluster, from, to: 1, newest_version, ..raft::Envelope::default() };

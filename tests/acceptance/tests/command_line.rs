@@ -7,11 +7,11 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
+use daemon::node_file::NodeFile;
 use harness::{
     cluster::{RUN_AS, RUN_AS_HOLDFAST},
     net,
 };
-use node::node_file::NodeFile;
 use proto::pb::ops::v1::{ChangeNodesRequest, NewNode, change_nodes_request::Change};
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 use serde_json::Value;
@@ -90,7 +90,7 @@ pub(crate) fn assert_is_documented(verb: &str, document: &Value) {
 
 /// Returns the JSON fields that `docs/operating/command-line.md` lists for each command.
 fn documented_fields() -> BTreeMap<String, BTreeSet<String>> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operating/command-line.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operating/command-line.md");
     let page = fs::read_to_string(path).expect("the page exists");
     let mut fields: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let (mut verb, mut is_heading, mut column) = (None, false, 0);
@@ -253,7 +253,7 @@ async fn every_command_answers_its_question() {
     assert_says(&printed(&operator.ask(&cluster, 0, "nodes", &[]), 0), &["up, drained"]);
     cluster.catch_up(2).await.unwrap();
     let mut ready = |node, code| {
-        let socket = node::config::Config::load(cluster.config_file(node)).unwrap().node.operator_socket;
+        let socket = daemon::config::Config::load(cluster.config_file(node)).unwrap().node.operator_socket;
         printed(&operator.run("ready", &["--socket", socket.to_str().expect("UTF-8")]), code)
     };
     assert_eq!(
@@ -372,7 +372,7 @@ async fn every_command_answers_its_question() {
     cluster.wait_until("the fourth node", 0, |status| status.nodes.len() == 4).await.unwrap();
     assert_eq!(operator.ask_json(&cluster, 0, "nodes remove", &["new"])[0]["node_id"], 4);
 
-    let mut all = leaves(&node::cli::command(), "");
+    let mut all = leaves(&holdfast::command(), "");
     assert!(all.remove("run"), "the nodes of this cluster run it");
     assert!(all.remove("container"), "entry_point.rs runs it");
     // The `pki` commands are tested in certificates.rs, with real connections.

@@ -42,6 +42,12 @@ fn without_root(dir: &Path) -> Command {
     demo
 }
 
+fn program(name: &str) -> Command {
+    let mut command = Command::new(PROGRAM);
+    command.arg0(name);
+    command
+}
+
 fn assert_all_kept(document: &serde_json::Value) {
     let files = document["files"].as_array().unwrap();
     assert_eq!(files.len(), 3);
@@ -182,8 +188,7 @@ async fn the_client_of_a_kept_cluster_follows_a_drain_without_a_kill() {
 /// round, which the client left behind on a surviving node.
 #[test(Samba, Manual, Alone)]
 fn no_handle_is_lost_when_one_node_after_another_dies() {
-    let bench =
-        Command::new(env!("CARGO_BIN_EXE_bench")).args(["--only", "failover", "--kills", "6"]).output();
+    let bench = program("bench").args(["--only", "failover", "--kills", "6"]).output();
     let output = bench.unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
 }
@@ -193,7 +198,7 @@ fn the_benchmark_of_everyday_work_runs_with_delayed_round_trips() {
     let json = tempfile::NamedTempFile::new().unwrap();
     let arguments =
         "--only everyday --files 20 --clients 2 --round-trips 2000 --sync-delay 0 --json".split(' ');
-    let output = Command::new(env!("CARGO_BIN_EXE_bench")).args(arguments).arg(json.path()).output().unwrap();
+    let output = program("bench").args(arguments).arg(json.path()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     let figures: serde_json::Value = serde_json::from_reader(json).unwrap();
     let figures = &figures["pair"]["everyday"][0];

@@ -20,7 +20,7 @@ pub(crate) struct Step {
 
 /// Returns the steps between the heading `section` and the next heading of any level.
 pub(crate) fn steps(guide: &str, section: &str) -> Vec<Step> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operating").join(guide);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operating").join(guide);
     let steps = parse(&fs::read_to_string(path).unwrap(), section);
     assert!(!steps.is_empty(), "{guide} has no steps under the heading {section:?}");
     steps

@@ -5,8 +5,7 @@
 
 use std::{os::unix::fs::MetadataExt, sync::Arc};
 
-use harness::{cluster_fs::FsKind, machines::Machine};
-use node::cluster::{
+use cluster::{
     authentication::Authenticator,
     identity::checksum,
     net::{
@@ -14,6 +13,7 @@ use node::cluster::{
         transport::{Stream, Transport},
     },
 };
+use harness::{cluster_fs::FsKind, machines::Machine};
 use prost::Message;
 use proto::pb::{
     ops::v1::{StatusRequest, ops_client::OpsClient},
@@ -81,7 +81,7 @@ impl Attacker {
     }
 
     fn with_stolen_key(self, cluster: &Cluster) -> Self {
-        let config = node::config::Config::load(cluster.config_file(0)).unwrap();
+        let config = daemon::config::Config::load(cluster.config_file(0)).unwrap();
         let authenticator = Authenticator::of_file_server();
         authenticator.set_key(&::clusterd::Key::load(&config.key_file()).unwrap().secret_for_tags());
         Self { stolen_key: Some(authenticator), ..self }

@@ -3,25 +3,25 @@
 
 use std::process::{Command, Stdio};
 
-use harness::{
-    cluster::{RUN_AS, RUN_AS_HOLDFAST},
-    net,
-    process::ProcessGroup,
-};
-use node::{
-    cluster::{
-        config::{Peer, Profile},
-        net::{
-            join,
-            pki::{Authority, node_certificate},
-        },
+use cluster::{
+    config::{Peer, Profile},
+    net::{
+        join,
+        pki::{Authority, node_certificate},
     },
+};
+use daemon::{
     config::Config,
     node_file::{Initial, NodeFile},
     setup::{
         founding::{Founding, Template},
         joining,
     },
+};
+use harness::{
+    cluster::{RUN_AS, RUN_AS_HOLDFAST},
+    net,
+    process::ProcessGroup,
 };
 use prost::Message;
 use proto::{

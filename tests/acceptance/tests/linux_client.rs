@@ -1,8 +1,8 @@
 //! The SMB client of the Linux kernel, with real programs. `chaos --programs` runs all of them for longer.
 
-use harness::linux::programs::{self, Program, Report};
-use harness::linux::{Fault, Guest, Kernel, MOUNT_OPTIONS, Service};
 use harness::machines::Machine;
+use programs::linux::programs::{Options, Program, Report, run};
+use programs::linux::{Fault, Guest, Kernel, MOUNT_OPTIONS, Service};
 
 use crate::data_safety::held_responses::{SLOW, controlled_syncs};
 use crate::moved_addresses::at_all_addresses;
@@ -16,7 +16,7 @@ async fn run_through(
     mount_options: &str,
 ) -> Report {
     let evidence = tempfile::tempdir().unwrap();
-    let options = programs::Options {
+    let options = Options {
         cluster,
         kernel,
         mount_options: mount_options.to_owned(),
@@ -24,12 +24,12 @@ async fn run_through(
         faults: faults.to_vec(),
         evidence: evidence.path().to_owned(),
     };
-    programs::run(options).await.unwrap()
+    run(options).await.unwrap()
 }
 
 #[test(Samba, Ext4, Linux("current"), Ci, Alone)]
 fn with_the_documented_options_sqlite_and_an_idle_client_go_on_after_a_power_cut() {
-    assert!(fs::read_to_string("../docs/operating/clients.md").unwrap().contains(MOUNT_OPTIONS));
+    assert!(fs::read_to_string("../../docs/operating/clients.md").unwrap().contains(MOUNT_OPTIONS));
     in_network(async {
         let report =
             run_through(&[Program::Sqlite], &[Fault::PowerCut], separate(), Kernel::Current, MOUNT_OPTIONS)

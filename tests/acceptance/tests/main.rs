@@ -56,8 +56,8 @@ mod waits;
 
 use harness::samba::SambaTools;
 
-/// A program that can run as `holdfast`.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
+/// The demo, which can also run as `holdfast`.
+const PROGRAM: &str = env!("CARGO_BIN_EXE_all-programs");
 
 /// Returns the Samba version that the running test has asked for in its `#[test]` attribute.
 fn samba() -> SambaTools {

@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use harness::many_clients::{self, Options};
+use programs::many_clients::{self, Options};
 
 use crate::prelude::*;
 

@@ -2,10 +2,8 @@
 //! its service lease. `cargo run --release --bin chaos -- --opens-by-grpc 1000000` is the long version of
 //! this test.
 
-use harness::{
-    cluster::ClusterOptions,
-    many_opens::{ManyOpens, Step},
-};
+use harness::cluster::ClusterOptions;
+use programs::many_opens::{ManyOpens, Step};
 
 /// The number of opens in the control run. With so few opens, every step is quick.
 const FEW: usize = 100;
@@ -29,7 +27,7 @@ async fn listings_a_restarted_sidecar_and_a_dead_node_cost_no_other_server_its_l
             assert!(step.all_kept(), "{opens} opens: {step}");
             assert!((1..MEMORY_MAX).contains(&step.peak_memory), "{opens} opens: {step}");
         };
-        let options = ClusterOptions::without_samba(env!("CARGO_BIN_EXE_chaos")).fast();
+        let options = ClusterOptions::without_samba(crate::PROGRAM).fast();
         let (mut many, made) = ManyOpens::make(options, opens).await.unwrap();
         assert_kept(made);
         let term = many.term().await.unwrap();

@@ -1,7 +1,7 @@
 //! Nodes are added, removed and moved while the cluster runs. `chaos --resize` does so under load.
 
+use daemon::node_file::NodeFile;
 use harness::net;
-use node::node_file::NodeFile;
 
 use crate::prelude::*;
 

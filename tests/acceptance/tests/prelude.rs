@@ -26,6 +26,7 @@ pub(crate) use nix::{
     unistd::Pid,
 };
 pub(crate) use proto::pb::ops::v1::StatusResponse;
+pub(crate) use runner::wait;
 pub(crate) use tokio::time::timeout;
 
 pub(crate) use crate::{PROGRAM, common::*, samba};

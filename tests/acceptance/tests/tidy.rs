@@ -11,6 +11,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     env, fs,
     io::Write,
+    os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -19,7 +20,7 @@ use harness::cluster::{RUN_AS, RUN_AS_HOLDFAST};
 use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
 
 /// The files that are exempt from the rules, because they have to mention the forbidden words.
-const EXCEPTIONS: [&str; 2] = ["tests/tests/tidy.rs", "docs/glossary.md"];
+const EXCEPTIONS: [&str; 2] = ["tests/acceptance/tests/tidy.rs", "docs/glossary.md"];
 
 fn main() -> std::process::ExitCode {
     runner::main()
@@ -27,7 +28,7 @@ fn main() -> std::process::ExitCode {
 
 /// The root of the workspace.
 fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is in the workspace")
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the crate is in the workspace")
 }
 
 /// All files with one of these extensions: their paths below the root, and their texts.
@@ -78,7 +79,7 @@ struct Forbidden {
 /// The paths and imports of `sleep` and `sleep_until`.
 const SLEEPS: &[&str] = &["::sleep", "{sleep", ", sleep,", ", sleep}", ", sleep_until"];
 
-const FORBIDDEN: [Forbidden; 14] = [
+const FORBIDDEN: [Forbidden; 15] = [
     // The replicated state must be deterministic and independent of the disk formats. Hash maps are not
     // listed here, because Clippy already forbids them.
     Forbidden {
@@ -105,18 +106,20 @@ const FORBIDDEN: [Forbidden; 14] = [
     Forbidden { below: "", except: "node/cluster/src/raft", words: &["openraft::"] },
     // Tests with these attributes would never run, because these programs do not use the standard test
     // runner.
-    Forbidden { below: "tests/tests", except: "nothing", words: &["tokio::test", "#[ignore"] },
-    Forbidden { below: "node/tests", except: "nothing", words: &["tokio::test", "#[ignore"] },
+    Forbidden { below: "tests/acceptance/tests", except: "nothing", words: &["tokio::test", "#[ignore"] },
+    Forbidden { below: "node/cli/tests", except: "nothing", words: &["tokio::test", "#[ignore"] },
     Forbidden { below: "samba/shim/tests", except: "nothing", words: &["tokio::test", "#[ignore"] },
-    Forbidden { below: "tests/src/bin", except: "nothing", words: &["#[test]", "tokio::test"] },
+    Forbidden { below: "tests/programs/src/bin", except: "nothing", words: &["#[test]", "tokio::test"] },
     // Tests must not sleep. They wait for a condition with `wait::until!`, or explain a fixed delay with
     // `wait::let_pass`.
-    Forbidden { below: "tests/tests", except: "nothing", words: SLEEPS },
-    Forbidden { below: "node/tests", except: "nothing", words: SLEEPS },
+    Forbidden { below: "tests/acceptance/tests", except: "nothing", words: SLEEPS },
+    Forbidden { below: "node/cli/tests", except: "nothing", words: SLEEPS },
     Forbidden { below: "node/cluster/src/raft/tests", except: "nothing", words: SLEEPS },
     Forbidden { below: "node/daemon/src/api/rpc/tests", except: "nothing", words: SLEEPS },
-    Forbidden { below: "samba/tests", except: "nothing", words: SLEEPS },
+    Forbidden { below: "samba/records/tests", except: "nothing", words: SLEEPS },
     Forbidden { below: "samba/shim/tests", except: "nothing", words: SLEEPS },
+    // A program that links the shim gets its `sendmsg`, `writev` and `pwrite`.
+    Forbidden { below: "", except: "nothing", words: &["holdfast_tdb::"] },
     // No placeholders or debugging output may be left in the code.
     Forbidden { below: "", except: "nothing", words: &["todo!(", "unimplemented!(", "dbg!("] },
 ];
@@ -142,33 +145,37 @@ fn code_contains_no_words_that_are_forbidden_there() {
 }
 
 /// Each crate, with the workspace crates that it may depend on. `None` allows any dependency.
-const LAYERS: [(&str, Option<&[&str]>); 24] = [
+const LAYERS: &[(&str, Option<&[&str]>)] = &[
     ("statedb", Some(&[])),
-    ("tests/raft-model", Some(&[])),
-    ("tests/record-model", Some(&[])),
+    ("tests/models", Some(&[])),
     ("tests/runner", Some(&["shim-protocol"])),
     ("tests/runner/macros", Some(&[])),
-    ("tests/seeds", Some(&[])),
-    ("tests/wait", Some(&[])),
     ("samba/shim-protocol", Some(&[])),
     // The shim runs inside smbd, so its dependencies are kept to a minimum.
-    ("samba/durability", Some(&["shim-protocol"])),
-    ("samba/shim", Some(&["durability", "shim-protocol"])),
-    ("samba", Some(&["shim-protocol", "statedb"])),
+    ("samba/shim-core", Some(&["shim-protocol"])),
+    ("samba/shim", Some(&["shim-core", "shim-protocol"])),
+    ("samba/records", Some(&["shim-protocol", "statedb"])),
     ("proto", Some(&["statedb"])),
     ("tests/fuzz", Some(&["shim-protocol", "proto", "samba", "statedb"])),
     ("samba/clusterd", Some(&["shim-protocol", "proto", "samba", "statedb"])),
     ("node/support", Some(&["shim-protocol", "proto", "statedb"])),
     ("node/remediation", Some(&["statedb", "support"])),
-    ("node/verdict", Some(&["proto", "statedb", "support"])),
+    ("node/health", Some(&["proto", "statedb", "support"])),
     // The cluster crate knows nothing of Samba.
     ("node/cluster", Some(&["proto", "statedb", "support"])),
     ("node/steering", None),
     ("node/smb-service", None),
     ("node/storage", None),
     ("node/daemon", None),
-    ("node", None),
-    ("tests", None),
+    ("node/cli", None),
+    ("tests/harness", None),
+    // The demo compiles only what it runs.
+    (
+        "tests/demo",
+        Some(&["cluster", "daemon", "harness", "holdfast", "proto", "runner", "samba", "statedb"]),
+    ),
+    ("tests/programs", None),
+    ("tests/acceptance", None),
 ];
 
 /// The names of a crate's dependencies.
@@ -180,9 +187,9 @@ fn dependencies(manifest: &str) -> BTreeSet<String> {
 
 /// Returns the workspace crates that `manifest` depends on, but that are not in `allowed`.
 fn wrong_layers(manifest: &str, allowed: &[&str]) -> Vec<String> {
-    let of_workspace =
-        Vec::from_iter(LAYERS.iter().filter_map(|(path, _)| path.rsplit('/').next()).chain(["holdfast_tdb"]));
-    let is_wrong = |name: &String| of_workspace.contains(&&**name) && !allowed.contains(&&**name);
+    let workspace: toml::Table = fs::read_to_string(root().join("Cargo.toml")).unwrap().parse().unwrap();
+    let is_member = |name| workspace["workspace"]["dependencies"].get(name).and_then(|it| it.get("path"));
+    let is_wrong = |name: &String| is_member(name.clone()).is_some() && !allowed.contains(&&**name);
     dependencies(manifest).into_iter().filter(is_wrong).collect()
 }
 
@@ -193,14 +200,14 @@ fn crates_depend_on_each_other_in_one_direction() {
         let wrong = allowed.map(|allowed| wrong_layers(&manifest(path), allowed)).unwrap_or_default();
         assert_eq!(wrong, [""; 0], "{path}");
     }
-    let workspace: toml::Table = manifest("").parse().unwrap();
-    let members = workspace["workspace"]["members"].as_array().unwrap();
-    assert!(members.iter().all(|member| LAYERS.iter().any(|(path, _)| member.as_str() == Some(path))));
+    let manifests = files(&["toml"]);
+    let members = manifests.keys().filter_map(|path| path.strip_suffix("/Cargo.toml"));
+    assert_eq!(BTreeSet::from_iter(members), LAYERS.iter().map(|(path, _)| *path).collect());
     assert_eq!(
         dependencies(&manifest("samba/shim")),
-        ["durability", "libc", "shim-protocol"].map(str::to_owned).into()
+        ["libc", "shim-core", "shim-protocol"].map(str::to_owned).into()
     );
-    assert_eq!(wrong_layers("[dependencies]\nnode.workspace = true", &["proto"]), ["node"]);
+    assert_eq!(wrong_layers("[dependencies]\ndaemon.workspace = true", &["proto"]), ["daemon"]);
 }
 
 /// Returns a complaint for each reason why cargo would silently skip tests in this file. One reason is that
@@ -224,10 +231,10 @@ fn tests_that_never_run(path: &str, text: &str) -> Vec<String> {
 #[test]
 fn every_test_is_part_of_a_test_program() {
     assert_rule(&["rs"], tests_that_never_run);
-    assert_eq!(tests_that_never_run("tests/tests/new.rs", ""), ["is missing in main.rs"]);
+    assert_eq!(tests_that_never_run("tests/acceptance/tests/new.rs", ""), ["is missing in main.rs"]);
     assert_eq!(
         tests_that_never_run(
-            "node/src/new.rs",
+            "node/cli/src/new.rs",
             "/// ```
 /// f();
 /// ```"
@@ -248,7 +255,7 @@ fn linked_crates(kinds: &str) -> BTreeSet<String> {
 
 /// Dev-dependencies must not enable additional features of a crate. Otherwise cargo would have to build that
 /// crate a second time for the tests. If this test fails, also enable the feature at the end of
-/// `[dependencies]` in `tests/Cargo.toml`.
+/// `[dependencies]` in `tests/harness/Cargo.toml`.
 #[test]
 fn the_tests_reuse_the_build_of_the_demo() {
     let (of_demo, of_tests) = (linked_crates("normal"), linked_crates("normal,dev"));
@@ -382,14 +389,11 @@ fn the_table_of_contents_lists_every_page_of_the_manual() {
 
 /// Returns a command that runs the project's program `name`, or `None` if there is no such program.
 fn program(name: &str) -> Option<Command> {
-    let path = match name {
-        "bench" => env!("CARGO_BIN_EXE_bench"),
-        "chaos" => env!("CARGO_BIN_EXE_chaos"),
-        "conformance" => env!("CARGO_BIN_EXE_conformance"),
-        "demo" | "holdfast" => env!("CARGO_BIN_EXE_demo"),
-        _ => return None,
-    };
-    let mut command = Command::new(path);
+    if !["bench", "chaos", "conformance", "demo", "holdfast"].contains(&name) {
+        return None;
+    }
+    let mut command = Command::new(env!("CARGO_BIN_EXE_all-programs"));
+    command.arg0(name);
     if name == "holdfast" {
         command.env(RUN_AS, RUN_AS_HOLDFAST);
     }
@@ -430,8 +434,7 @@ fn wrong_command(command: &str) -> Option<String> {
         ["cargo", "run" | "test", ..] => {
             let kinds = [("--example", "examples"), ("--test", "tests")];
             let (name, folder) = kinds.iter().find_map(|(option, folder)| Some((after(option)?, folder)))?;
-            let members = ["statedb", "proto", "samba", "samba/shim", "node", "tests", "tests/fuzz"]
-                .map(|member| root().join(member));
+            let members = Vec::from_iter(LAYERS.iter().map(|(member, _)| root().join(member)));
             let is_there = |member: &PathBuf| {
                 let target = member.join(folder).join(name);
                 let manifest = fs::read_to_string(member.join("Cargo.toml")).unwrap();
@@ -501,7 +504,7 @@ fn files_that_documents_and_comments_name_exist() {
             comments.map(|line| line.trim_start().trim_start_matches(['/', '!'])).collect();
         missing_files(path, &comments.join("\n"), &names)
     });
-    let text = "`tests/no.rs`, `no.rs`, `tests/tests/tidy.rs`, `tidy.rs`, `no/such/directory`, `target/no`";
+    let text = "`tests/no.rs`, `no.rs`, `tests/acceptance/tests/tidy.rs`, `tidy.rs`, `no/such/directory`, `target/no`";
     let names = BTreeSet::from(["tidy.rs".to_owned()]);
     assert_eq!(missing_files("new.md", text, &names), ["tests/no.rs", "no.rs"]);
 }
@@ -575,7 +578,8 @@ fn wrong_patch(patch: &str) -> Option<String> {
 fn is_left_out_of_the_ci(row: &str, sources: &BTreeMap<String, String>) -> bool {
     let names = Document::parse(row).code;
     let is_named = |path: &str| names.iter().any(|name| format!("/{path}").ends_with(&format!("/{name}")));
-    let is_acceptance = |path: &str| path.starts_with("tests/tests/") && !path.contains("/production/");
+    let is_acceptance =
+        |path: &str| path.starts_with("tests/acceptance/tests/") && !path.contains("/production/");
     let named: Vec<_> = sources.iter().filter(|(path, _)| is_acceptance(path) && is_named(path)).collect();
     let is_in_ci = |line: &str| matches!(line, "#[test]" | "#[test(Samba)]") || line.contains("Ci");
     let has_one = |text: &str| text.lines().any(|line| line.starts_with("#[test") && is_in_ci(line));

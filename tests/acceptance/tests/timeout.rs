@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
+use cluster::config::TimingConfig;
 use harness::machines::Machine;
-use node::cluster::config::TimingConfig;
 
 use crate::prelude::*;
 

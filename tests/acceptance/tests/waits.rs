@@ -1,8 +1,8 @@
 //! Counts the syncs and commits that a client has to wait for, and measures the activity of an idle cluster.
 //! `docs/internals/waits.md` explains each number.
 
-use harness::benchmark::{Cost, EverydayBenchmark, IdleDay, Workload};
-use node::cluster::config::Profile;
+use cluster::config::Profile;
+use programs::benchmark::{Cost, EverydayBenchmark, IdleDay, Workload};
 
 use crate::prelude::*;
 

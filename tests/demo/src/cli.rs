@@ -4,15 +4,11 @@
 use std::{error::Error, fs, path::PathBuf, process::ExitCode};
 
 use clap::Parser;
-use node::cluster::config::Profile;
+use cluster::config::Profile;
 use serde_json::json;
 
-use crate::{
-    cluster::node_id,
-    cluster_fs::FsKind,
-    failover_demo::{DemoResult, FailoverDemo, ReclaimedFile, Transcript, keep_running},
-    samba::SambaTools,
-};
+use crate::{DemoResult, FailoverDemo, ReclaimedFile, Transcript, keep_running};
+use harness::{cluster::node_id, cluster_fs::FsKind, samba::SambaTools};
 
 /// Kills the node that serves a client with open files, and shows that the client gets them back on another
 /// node.
@@ -41,7 +37,7 @@ struct Arguments {
 
 /// Runs the program with the arguments of this process.
 pub fn main() -> ExitCode {
-    super::main(super::Network::IfNeeded, show)
+    harness::program::main(harness::program::Network::IfNeeded, show)
 }
 
 async fn show(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {

@@ -4,6 +4,7 @@
 //! includes every step: electing a new leader, detecting the failure, taking over the dead node's opens, and
 //! reclaiming them.
 
+pub mod cli;
 mod playground;
 mod timeline;
 mod transcript;
@@ -16,12 +17,12 @@ use std::{
 };
 
 use anyhow::Result;
-use node::cluster::config::Profile;
+use cluster::config::Profile;
 pub use playground::keep_running;
 pub use transcript::Transcript;
 
 use self::{timeline::StatusWatch, with_samba::SambaClient, without_samba::SimulatedSmb};
-use crate::{
+use harness::{
     cluster::{Cluster, ClusterOptions},
     samba::SambaTools,
 };
@@ -80,7 +81,7 @@ impl FailoverDemo {
         program: PathBuf,
         samba: Option<SambaTools>,
         profile: Profile,
-        fs: Option<crate::cluster_fs::FsOptions>,
+        fs: Option<harness::cluster_fs::FsOptions>,
     ) -> Result<Self> {
         let has_samba = samba.is_some();
         let mut cluster = Cluster::start(ClusterOptions {

@@ -1,5 +1,5 @@
-//! See [`harness::program::demo`].
+//! See [`demo::cli`].
 
 fn main() -> std::process::ExitCode {
-    harness::program::demo::main()
+    demo::cli::main()
 }

@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use super::{DemoClient, FailoverDemo, Transcript};
-use crate::{
+use harness::{
     cluster::{RUN_AS, RUN_AS_HOLDFAST, node_id},
     samba::SHARE,
     smb_client::{Break, SmbError},
@@ -182,7 +182,7 @@ fn write_scripts(demo: &FailoverDemo, dir: &Path) -> io::Result<()> {
     let program = quoted(&env::current_exe()?);
     // Set `HOLDFAST_SHIM` to the path of the built shim. Otherwise `holdfast doctor` would look for the shim
     // at the path where the package installs it.
-    let shim = crate::shim().map(|shim| format!("HOLDFAST_SHIM={} ", quoted(&shim)));
+    let shim = harness::shim().map(|shim| format!("HOLDFAST_SHIM={} ", quoted(&shim)));
     let variables =
         format!("{}{RUN_AS}={RUN_AS_HOLDFAST} HOLDFAST_CONFIG={config}", shim.unwrap_or_default());
     for (name, command) in [

@@ -9,7 +9,7 @@ use proto::pb::ops::v1::{StatusRequest, ops_client::OpsClient};
 use tokio::{task::JoinSet, time};
 use tonic::transport::Channel;
 
-use crate::cluster::node_id;
+use harness::cluster::node_id;
 
 /// How often the surviving node's status is polled. This limits how precisely we can time the election and
 /// the moment at which the dead node is declared down.

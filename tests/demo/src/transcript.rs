@@ -10,7 +10,7 @@ use std::time::Duration;
 use statedb::DurableFileId;
 
 use super::{DemoResult, FailoverDemo, ReclaimedFile};
-use crate::cluster::node_id;
+use harness::cluster::node_id;
 
 /// How long the SVG animation pauses between sections, to give the viewer time to read. The steps of a
 /// failover are instead played at their measured speed.

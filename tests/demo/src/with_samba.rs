@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context, Result};
 
 use super::ReclaimedFile;
-use crate::{
+use harness::{
     cluster::Cluster,
     smb_client::{Break, Breaks, Client, CreateRequest, Lease, LeaseState, OplockLevel, Session},
     workload::{GrantedOpen, PlannedOpen},

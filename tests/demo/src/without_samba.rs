@@ -11,7 +11,7 @@ use statedb::{CreateGuid, Durability, Instance, LocksChange, OpenDescription, Op
 use tokio::time;
 
 use super::ReclaimedFile;
-use crate::{
+use harness::{
     cluster::Cluster,
     simulated_client::{RANGE, SimulatedClient},
     smb_server::SmbServer,

@@ -217,7 +217,7 @@ struct Stored {
     value: Vec<u8>,
 }
 
-/// The contents of one file in `samba/testdata`: the records of a real `smbd` in one situation.
+/// The contents of one file in `samba/records/testdata`: the records of a real `smbd` in one situation.
 struct Situation {
     layout: Layout,
     name: String,
@@ -260,10 +260,11 @@ fn stores_seed(image: &OpenImage, open_global: &[u8], records: &[Stored]) -> Vec
     [vec![STORES], join(pieces)].concat()
 }
 
-/// Reads the files for one record layout from `samba/testdata`. The README there explains their format.
+/// Reads the files for one record layout from `samba/records/testdata`. The README there explains their
+/// format.
 fn situations(layout: Layout) -> Vec<Situation> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../../samba/testdata")
+        .join("../../samba/records/testdata")
         .join(format!("v{}", layout.to_string().replace('.', "_")));
     let mut situations: Vec<_> = fs::read_dir(&directory)
         .unwrap_or_else(|error| panic!("{}: {error}", directory.display()))

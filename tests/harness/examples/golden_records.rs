@@ -1,5 +1,5 @@
-//! Writes the golden records for one version of Samba into `samba/testdata`. These are the database records
-//! that a real smbd stores in the situations that `samba/testdata/README.md` lists.
+//! Writes the golden records for one version of Samba into `samba/records/testdata`. These are the database
+//! records that a real smbd stores in the situations that `samba/records/testdata/README.md` lists.
 //!
 //! ```text
 //! cargo run -p harness --example golden_records -- 4.25
@@ -44,7 +44,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// The access that a Windows client asks for to read and write.
 const READ_AND_WRITE: AccessMask = AccessMask(0x0012_019F);
 
-/// Writes the golden records of a version of Samba into `samba/testdata`.
+/// Writes the golden records of a version of Samba into `samba/records/testdata`.
 #[derive(Parser)]
 struct Arguments {
     /// The version, such as 4.25.
@@ -55,7 +55,7 @@ struct Arguments {
 async fn main() -> Result<()> {
     let version = Arguments::parse().version;
     let directory = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../samba/testdata")
+        .join("../../samba/records/testdata")
         .join(format!("v{}", version.replace('.', "_")));
     fs::create_dir_all(&directory)?;
     Scene::open(&version, directory)?.play().await
@@ -80,7 +80,7 @@ impl Scene {
         let recorder = Recorder::start(&run_directory)?;
         // Resolve the symbolic links in the shim's path. Samba runs in its own root directory, where those
         // links may not exist.
-        let shim = holdfast_tdb::built_library_path()?.canonicalize()?;
+        let shim = harness::shim()?.canonicalize()?;
         let env = vec![
             ("LD_PRELOAD".to_owned(), shim.display().to_string()),
             (shim_protocol::RUN_DIR_ENV.to_owned(), run_directory.display().to_string()),
@@ -267,7 +267,7 @@ impl Scene {
 
     /// Waits until a database is empty.
     async fn settled(&self, database: Database) -> Result<()> {
-        wait::until!(self.records_of(database)?.is_empty(), "an empty {database}");
+        runner::wait::until!(self.records_of(database)?.is_empty(), "an empty {database}");
         Ok(())
     }
 

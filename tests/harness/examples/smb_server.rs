@@ -4,7 +4,7 @@
 //!
 //! The arguments are the sockets (`[node] handle_socket`) of two sidecars on this machine. The sidecars must
 //! belong to a running cluster and must not serve Samba. If the cluster runs without TLS, you can also pass
-//! http://HOST:PORT. The program acts as the SMB server of both sidecars. `tests/src/smb_server.rs` contains
+//! http://HOST:PORT. The program acts as the SMB server of both sidecars. `tests/harness/src/smb_server.rs` contains
 //! the gRPC client, and `docs/operating/grpc.md` explains the steps.
 
 #![expect(clippy::print_stdout, reason = "to be read on a terminal is what an example is for")]

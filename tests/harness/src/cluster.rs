@@ -5,12 +5,12 @@
 //! The harness counts nodes from 0; their ids in the cluster start at 1. Each sidecar is a process of its
 //! own, so that it can be killed, paused and restarted alone. All processes end with the harness.
 
-/// Like [`wait::try_until`], but fails early if a sidecar has exited, and adds the sidecars' logs to the
-/// error.
+/// Like [`runner::wait::try_until`], but fails early if a sidecar has exited, and adds the sidecars' logs to
+/// the error.
 macro_rules! until {
     ($cluster:ident, $condition:expr, $($what:tt)+) => {
-        wait::try_until!({
-            let outcome = wait::Condition::outcome($condition);
+        runner::wait::try_until!({
+            let outcome = runner::wait::Condition::outcome($condition);
             if outcome.is_err() {
                 $cluster.supervise()?;
             }
@@ -37,18 +37,19 @@ use std::{
     time::Duration,
 };
 
+use ::cluster::config::{Profile, TimingConfig};
+use ::cluster::net::pki::Authority;
 use anyhow::{Context, Result, anyhow, bail};
 use nix::sys::signal::Signal;
-use node::cluster::config::{Profile, TimingConfig};
-use node::cluster::net::pki::Authority;
 use proto::pb::ops::v1::{
     DrainNodeRequest, Failover, FailoversRequest, HandlesRequest, StatusRequest, StatusResponse,
     TransferLeadershipRequest, UndrainNodeRequest, ops_client::OpsClient,
 };
+use runner::wait;
+use runner::wait::Condition;
 use statedb::{ClusterVersion, Instance, Open};
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
-use wait::Condition;
 
 pub use self::clusterd::Clusterd;
 use crate::{
@@ -686,7 +687,7 @@ impl Cluster {
     }
 
     /// A node's machine, unless it runs on the local one.
-    pub(crate) fn machine(&self, node: usize) -> Option<&Arc<Machine>> {
+    pub fn machine(&self, node: usize) -> Option<&Arc<Machine>> {
         self.nodes[node].machine.as_ref()
     }
 

@@ -13,6 +13,7 @@ use std::{
 };
 
 use nix::sys::signal::Signal;
+use runner::wait;
 
 use crate::{
     machines::Machine,
@@ -23,7 +24,7 @@ use crate::{
 };
 
 /// The guides are read at run time, so that a change of a document compiles nothing.
-const GUIDES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operating");
+const GUIDES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operating");
 
 /// The storage, and how Samba reaches it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]

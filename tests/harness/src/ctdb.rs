@@ -230,7 +230,7 @@ impl Ctdbd {
     pub async fn wait_until_healthy(&mut self, nodes: &[usize]) -> Result<CtdbStatus> {
         let mut text;
         let is_healthy = |status: &CtdbStatus| status.recovered && healthy(status) == nodes;
-        let waited = wait::try_until!(
+        let waited = runner::wait::try_until!(
             {
                 text = self.ask("status").await;
                 let status = parse_status(&text).filter(is_healthy);
@@ -291,7 +291,7 @@ impl Ctdbd {
     }
 
     /// The output of a `ctdb` command, or its error.
-    pub(crate) async fn ask(&self, question: &'static str) -> String {
+    pub async fn ask(&self, question: &'static str) -> String {
         let mut command = self.command(&self.ctdb);
         command.arg(format!("--timelimit={QUESTION_TIMEOUT_S}")).arg(question);
         let answer = task::spawn_blocking(move || command.output()).await.expect("nothing in it panics");

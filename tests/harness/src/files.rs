@@ -10,15 +10,16 @@ use std::{
 use anyhow::{Error, Result};
 
 /// Returns a function that adds `path` to an I/O error as context.
-pub(crate) fn prepare(path: &Path) -> impl FnOnce(io::Error) -> Error {
+pub fn prepare(path: &Path) -> impl FnOnce(io::Error) -> Error {
     move |source| Error::new(source).context(format!("cannot prepare {}", path.display()))
 }
 
 /// Opens a file for appending, such as the log of a program. It is created if necessary.
-pub(crate) fn append_to(log: &Path) -> Result<File> {
+pub fn append_to(log: &Path) -> Result<File> {
     File::options().create(true).append(true).open(log).map_err(prepare(log))
 }
 
-pub(crate) fn set_mode(path: &Path, mode: u32) -> Result<()> {
+/// Sets the permission bits of a file.
+pub fn set_mode(path: &Path, mode: u32) -> Result<()> {
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(prepare(path))
 }

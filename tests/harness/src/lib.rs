@@ -1,36 +1,24 @@
 //! The test harness of Holdfast, also used by the demo and the benchmarks: SMB clients, real `smbd`s,
 //! proxies, and fault injection.
 
-pub mod benchmark;
-pub mod busy;
-pub mod chaos;
 pub mod cluster;
 pub mod cluster_fs;
-pub mod conformance;
 pub mod ctdb;
-pub mod failover_demo;
-mod files;
-pub mod linux;
+pub mod files;
 pub mod local_program;
 mod log_pipe;
 pub mod machines;
-pub mod many_clients;
-pub mod many_opens;
 pub mod net;
 mod own_mount;
-pub mod predictions;
 pub mod preload;
 pub mod process;
 pub mod program;
-pub mod proxy;
-pub mod quantiles;
 pub mod relay;
 pub mod samba;
 pub mod simulated_client;
 pub mod slow_disk;
 pub mod smb_client;
 pub mod smb_server;
-pub mod smbtorture;
 pub mod storage;
 pub mod volume;
 pub mod workload;
@@ -42,8 +30,8 @@ use std::{
     process::{Command, ExitCode},
 };
 
+use ::support::tasks::spawn_lasting;
 use cluster::Release;
-use node::support::tasks::spawn_lasting;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Returns the path of a file of the product, if `HOLDFAST_TEST_BINARIES` names a directory with the binaries
@@ -54,7 +42,7 @@ pub fn shipped(file: &str) -> Option<PathBuf> {
 
 /// The path of the shim under test. Fails if the file does not exist.
 pub fn shim() -> io::Result<PathBuf> {
-    shipped("libholdfast_tdb.so").map_or_else(holdfast_tdb::built_library_path, std::fs::canonicalize)
+    shipped("libholdfast_tdb.so").map_or_else(runner::built::shim, std::fs::canonicalize)
 }
 
 /// If the harness started this process to act as `holdfast`, runs `holdfast` and returns its exit code.
@@ -76,7 +64,7 @@ pub fn sidecar_main_if_asked() -> Option<ExitCode> {
         return Some(ExitCode::FAILURE);
     }
     std::thread::spawn(plant_tasks);
-    release.newest_version().map(node::cli::main)
+    release.newest_version().map(holdfast::main)
 }
 
 /// Adds two dummy tasks to a sidecar, so that tests can check how it reacts when a supervised task ends. The

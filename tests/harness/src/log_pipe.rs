@@ -65,7 +65,7 @@ impl LogPipe {
         if is_blocked {
             // The reader drains one more buffer before it stops, so keep filling the pipe until it has
             // stopped.
-            wait::try_blocking_until!(
+            runner::wait::try_blocking_until!(
                 {
                     fill();
                     self.has_stopped.load(Ordering::Relaxed)

@@ -107,7 +107,7 @@ impl Machine {
     }
 
     /// Creates the first `count` machines in this thread's network. They share this thread's mounts.
-    pub(crate) fn with_common_mounts(count: u8) -> Vec<Arc<Self>> {
+    pub fn with_common_mounts(count: u8) -> Vec<Arc<Self>> {
         (HARNESS + 1..).take(count.into()).map(|number| Arc::new(Self::connect(number))).collect()
     }
 
@@ -263,7 +263,7 @@ impl Machine {
     }
 
     /// Whether this machine has an established TCP connection with `peer`.
-    pub(crate) fn is_connected_to(&self, peer: SocketAddr) -> bool {
+    pub fn is_connected_to(&self, peer: SocketAddr) -> bool {
         let filter = ["state", "established", "dst", &peer.to_string()];
         !run(self.enter(Path::new("ss")).arg("-Htn").args(filter)).is_empty()
     }

@@ -12,7 +12,7 @@ use std::{
     sync::atomic::{AtomicU16, Ordering},
 };
 
-use node::support::tcp_table::TcpTable;
+use ::support::tcp_table::TcpTable;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,

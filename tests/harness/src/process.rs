@@ -16,6 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use ::support::tcp_table::sockets_of;
 use anyhow::{Context, Result, anyhow, bail};
 use nix::{
     errno::Errno,
@@ -27,7 +28,7 @@ use nix::{
     time::{clock_getcpuclockid, clock_gettime},
     unistd::{Pid, getpgid},
 };
-use node::support::tcp_table::sockets_of;
+use runner::wait;
 use shim_protocol::proc_stat::ProcStat;
 
 /// Pause between two polls of a process that should end.
@@ -265,7 +266,7 @@ pub(crate) fn has_socket(pid: i32, inode: u64) -> bool {
 }
 
 /// The last lines of these logs, for an error message. Unreadable files count as empty.
-pub(crate) fn last_lines(logs: &[&Path]) -> String {
+pub fn last_lines(logs: &[&Path]) -> String {
     const LINES: usize = 20;
     let text: String = logs.iter().map(|log| fs::read_to_string(log).unwrap_or_default()).collect();
     let lines: Vec<&str> = text.lines().collect();
@@ -274,7 +275,7 @@ pub(crate) fn last_lines(logs: &[&Path]) -> String {
 
 /// Runs a program to completion, and returns its standard output. If the program fails, the error contains
 /// its standard error output.
-pub(crate) fn stdout_of(command: &mut Command) -> io::Result<String> {
+pub fn stdout_of(command: &mut Command) -> io::Result<String> {
     let output = command.output()?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());

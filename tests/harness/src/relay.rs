@@ -17,12 +17,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use ::support::os::SIDECAR_NICENESS;
 use futures::{
     FutureExt,
     future::{self, BoxFuture, Shared},
 };
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
-use node::support::os::SIDECAR_NICENESS;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWriteExt, DuplexStream},
     net::{

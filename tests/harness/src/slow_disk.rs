@@ -33,7 +33,7 @@ pub fn for_smbd(delay: Duration, log: &Path) -> io::Result<Preload> {
 /// Counts how many syncs ran one after another, according to a log written by the library from [`for_smbd`].
 /// Concurrent syncs count only once: the result is the size of the largest set of syncs that do not overlap
 /// in time.
-pub(crate) fn syncs_in_series(log: &[u8]) -> u32 {
+pub fn syncs_in_series(log: &[u8]) -> u32 {
     let times = Vec::from_iter(log.as_chunks().0.iter().copied().map(u64::from_ne_bytes));
     let mut syncs = times.as_chunks::<2>().0.to_vec();
     syncs.sort_by_key(|[_, ended_at]| *ended_at);

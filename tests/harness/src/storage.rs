@@ -95,7 +95,8 @@ impl Storage {
         // recreate the mount point to detach those copies.
         fs::remove_dir(at).and_then(|()| fs::create_dir(at))?;
         let open = || fs::File::options().read(true).custom_flags(nix::libc::O_EXCL).open(&self.devices[0]);
-        wait::try_blocking_until!(open().map(drop), "the release of {at:?}").map_err(io::Error::other)?;
+        runner::wait::try_blocking_until!(open().map(drop), "the release of {at:?}")
+            .map_err(io::Error::other)?;
         self.devices.reverse();
         self.mount.mount_again(|| run("mount", [self.devices[0].as_os_str(), at]).map(drop))
     }

@@ -17,6 +17,7 @@ use std::{
 
 use crate::own_mount::OwnMount;
 use crate::storage::{Mounted, run};
+use runner::wait;
 
 /// The size of the sparse image in bytes. XFS needs 300 MiB.
 const LEN: u64 = 1 << 30;
@@ -34,7 +35,7 @@ pub enum FileSystem {
 
 impl FileSystem {
     /// Whether this process can create and mount a file system of this type.
-    pub(crate) fn can_be_mounted(self) -> bool {
+    pub fn can_be_mounted(self) -> bool {
         tempfile::tempdir().is_ok_and(|dir| Volume::mount(self, &dir.path().join("volume")).is_ok())
     }
 

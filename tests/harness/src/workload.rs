@@ -53,7 +53,7 @@ impl PlannedOpen {
     /// Plans an open of the file `{prefix}-{number}`. Consecutive numbers cycle through four kinds of handle:
     /// durable v1 or v2, each with either a lease or a batch oplock. Every third open takes a lock, and every
     /// fifth writes data.
-    pub(crate) fn numbered(prefix: &str, number: usize) -> Self {
+    pub fn numbered(prefix: &str, number: usize) -> Self {
         let path = format!("{prefix}-{number}");
         let write = number.is_multiple_of(5).then(|| path.clone().into_bytes());
         let request = match number % 4 {
@@ -124,7 +124,7 @@ impl GrantedOpen {
     }
 
     /// Releases the open's byte-range lock, if it holds one.
-    pub(crate) async fn unlock(&mut self) -> Result<(), SmbError> {
+    pub async fn unlock(&mut self) -> Result<(), SmbError> {
         if std::mem::take(&mut self.locked) { self.open.lock(&[UNLOCK]).await } else { Ok(()) }
     }
 }
@@ -144,7 +144,7 @@ pub async fn reclaim(share: &Tree, open: &Opened) -> Result<Opened, ReclaimError
 /// needed while Samba's databases still contain records of a dead process. The error describes the last
 /// failed attempt.
 pub async fn until_durable(share: &Tree, path: &str) -> Result<Opened, String> {
-    wait::try_until!(
+    runner::wait::try_until!(
         match share.create(CreateRequest::durable_v2_with_batch(path)).await {
             Ok(open) if open.is_durable() => Ok(open),
             Ok(open) => {

@@ -62,10 +62,6 @@
 //! The model has no clock. It therefore has no leases. It also leaves out the first start of a cluster,
 //! snapshots, and forcing a node to serve alone. It tries only a few terms, entries and faults.
 
-#![cfg(test)]
-
 mod cluster;
 mod state;
 mod tests;
-#[path = "../../../node/cluster/src/voters.rs"]
-mod voters;

@@ -14,14 +14,9 @@
 //! The model has only one record. It also leaves out fencing: a member is always dead before it is declared
 //! down.
 
-#![cfg(test)]
-
-#[path = "../../../samba/clusterd/src/protocol.rs"]
-mod protocol;
-
 use std::collections::{BTreeMap, VecDeque};
 
-use protocol::{Input, Machine, MemberId, Message, Record, Role, Step, View};
+use crate::protocol::{Input, Machine, MemberId, Message, Record, Role, Step, View};
 use stateright::{Checker, HasDiscoveries, Model, Property, UniformChooser};
 
 /// The value of the record. Bit `n` is set if member `n` has an entry.

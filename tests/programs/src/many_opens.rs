@@ -24,10 +24,10 @@ use serde_json::{Value, json};
 use statedb::{Instance, OpenDescription};
 use tokio::time;
 
-use crate::{
+use crate::quantiles::{quantiles, quantiles_json};
+use harness::{
     cluster::{Cluster, ClusterOptions, node_id},
     process::peak_memory,
-    quantiles::{quantiles, quantiles_json},
     simulated_client::SimulatedClient,
     smb_server::{SmbServer, SmbServerError},
 };

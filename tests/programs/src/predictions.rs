@@ -13,7 +13,7 @@ use anyhow::{Context, Result};
 use proto::pb::ops::v1::{Outlook, Survival};
 use serde_json::{Value, json};
 
-use crate::{
+use harness::{
     cluster::{Cluster, node_id},
     smb_client::Opened,
 };
@@ -92,7 +92,7 @@ async fn have_applied_their_logs(cluster: &Cluster, nodes: &[usize]) -> bool {
                 return true;
             }
         }
-        wait::let_pass("a part of an election", Duration::from_millis(20)).await;
+        runner::wait::let_pass("a part of an election", Duration::from_millis(20)).await;
     }
     false
 }

@@ -4,7 +4,7 @@ use std::{fs, net::SocketAddr, process::Command, time::Duration};
 
 use anyhow::Result;
 
-use crate::{
+use harness::{
     files::{append_to, prepare},
     process::ProcessGroup,
     samba::{SHARE, SambaSite, SambaTools},

@@ -17,8 +17,11 @@
 //! Each test runs in its own process, so that all its output can be captured and it can change its
 //! namespaces.
 
+pub mod built;
 mod need;
 mod report;
+pub mod seeds;
+pub mod wait;
 
 use std::{
     env, fs,

@@ -19,9 +19,7 @@ pub(crate) struct LeftOut {
 
 /// Prints a summary of the tests that have been skipped so far in this run of `cargo test`.
 pub(crate) fn print(left_out: &[LeftOut]) {
-    let program = env::current_exe().expect("this program exists");
-    let build = program.ancestors().find(|directory| directory.ends_with("build"));
-    let file = build.unwrap_or(&program).with_file_name("left-out");
+    let file = crate::built::file("left-out");
     // The first line of the file is the process id of our parent. If it matches, the remaining lines come
     // from the current run of `cargo test`. If cargo did not start us, we ignore the file, because the parent
     // may then be a shell that starts many separate runs.

@@ -6,6 +6,7 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
+use std::time::SystemTime;
 use std::{env, iter, panic, thread};
 
 /// The environment variable that selects other seeds, such as `17` or `1000..2000`.
@@ -117,6 +118,12 @@ pub fn simulate(seed: u64, quiet: &str, world: impl FnOnce() -> String + Send) {
     let simulation = || {
         RANDOM.set(seed);
         CLOCK.set(Some(Clock { now_ms: 0, wrong_s: 0 }));
+        let now = SystemTime::UNIX_EPOCH.elapsed().map(|since| since.as_secs());
+        assert_eq!(
+            now.ok(),
+            Some(calls::EPOCH_S.cast_unsigned()),
+            "add `replace_clocks_and_random_numbers!`"
+        );
         world()
     };
     // Use a new thread, because the test's own thread has already drawn real random numbers.
@@ -125,11 +132,36 @@ pub fn simulate(seed: u64, quiet: &str, world: impl FnOnce() -> String + Send) {
     eprintln!("case {case}: {}", summary.unwrap_or_else(|_| panic!("case {case} fails")));
 }
 
-/// Replacements for the libc functions through which `std` and all crates get the time and random numbers.
-/// The linker prefers these definitions to libc's.
+/// Replaces the libc functions through which `std` and all crates get the time and random numbers. The linker
+/// prefers these definitions to libc's, so only a program with a simulation may have them.
+#[macro_export]
+macro_rules! replace_clocks_and_random_numbers {
+    () => {
+        #[expect(unsafe_code, reason = "they replace functions of libc")]
+        mod replaced_functions {
+            use $crate::seeds::calls;
+
+            #[unsafe(no_mangle)]
+            unsafe extern "C" fn clock_gettime(clock: i32, time: *mut calls::timespec) -> i32 {
+                // SAFETY: the caller meets the requirements of libc's function.
+                unsafe { calls::clock_gettime(clock, time) }
+            }
+
+            #[unsafe(no_mangle)]
+            unsafe extern "C" fn getrandom(buffer: *mut std::ffi::c_void, len: usize, flags: u32) -> isize {
+                // SAFETY: the caller meets the requirements of libc's function.
+                unsafe { calls::getrandom(buffer, len, flags) }
+            }
+        }
+    };
+}
+
+/// The bodies of the functions that [`replace_clocks_and_random_numbers`] defines.
+#[doc(hidden)]
 #[expect(unsafe_code, reason = "they replace functions of libc")]
-mod calls {
-    use libc::{c_int, c_uint, c_void, clockid_t, size_t, ssize_t, timespec};
+pub mod calls {
+    pub use libc::timespec;
+    use libc::{c_int, c_uint, c_void, clockid_t, size_t, ssize_t};
 
     use super::{CLOCK, RANDOM};
 
@@ -139,10 +171,12 @@ mod calls {
     const BEGIN_S: i64 = 10;
 
     /// The time of day at the beginning of each simulation: in the year 2033.
-    const EPOCH_S: i64 = 2_000_000_000;
+    pub(super) const EPOCH_S: i64 = 2_000_000_000;
 
-    #[unsafe(no_mangle)]
-    extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
+    /// # Safety
+    ///
+    /// As for libc's function.
+    pub unsafe fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
         let is_time_of_day = match clock {
             libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => Some(true),
             libc::CLOCK_MONOTONIC
@@ -164,8 +198,10 @@ mod calls {
         if result == 0 { 0 } else { -1 }
     }
 
-    #[unsafe(no_mangle)]
-    extern "C" fn getrandom(buffer: *mut c_void, len: size_t, flags: c_uint) -> ssize_t {
+    /// # Safety
+    ///
+    /// As for libc's function.
+    pub unsafe fn getrandom(buffer: *mut c_void, len: size_t, flags: c_uint) -> ssize_t {
         if CLOCK.get().is_none() {
             // SAFETY: the caller's arguments are passed on unchanged.
             return unsafe { libc::syscall(libc::SYS_getrandom, buffer, len, flags) }

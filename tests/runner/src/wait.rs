@@ -19,6 +19,8 @@ use std::{
 /// cannot succeed merely because a handle has expired.
 pub const LIMIT: Duration = Duration::from_secs(120);
 
+pub use crate::{blocking_until, try_blocking_until, try_until, until};
+
 /// Evaluates a [`Condition`] until it holds, and returns its value. For `async` code.
 ///
 /// The remaining arguments describe what is awaited, in the syntax of `format!`. They are evaluated only once
@@ -29,7 +31,7 @@ pub const LIMIT: Duration = Duration::from_secs(120);
 #[macro_export]
 macro_rules! until {
     ($condition:expr, $($what:tt)+) => {
-        $crate::or_panic($crate::try_until!($condition, $($what)+), stringify!($condition))
+        $crate::wait::or_panic($crate::try_until!($condition, $($what)+), stringify!($condition))
     };
 }
 
@@ -37,14 +39,14 @@ macro_rules! until {
 #[macro_export]
 macro_rules! blocking_until {
     ($condition:expr, $($what:tt)+) => {
-        $crate::or_panic($crate::try_blocking_until!($condition, $($what)+), stringify!($condition))
+        $crate::wait::or_panic($crate::try_blocking_until!($condition, $($what)+), stringify!($condition))
     };
 }
 
 /// [`until!`] with the error [`TimedOut`] in place of the panic.
 #[macro_export]
 macro_rules! try_until {
-    ($($arguments:tt)+) => { $crate::poll!(|pause| $crate::sleep(pause).await, $($arguments)+) };
+    ($($arguments:tt)+) => { $crate::poll!(|pause| $crate::wait::sleep(pause).await, $($arguments)+) };
 }
 
 /// [`try_until!`] for code that is not `async`.
@@ -62,12 +64,12 @@ macro_rules! poll {
             // Read the clock before evaluating the condition. If this process is not scheduled for a long
             // time and misses the deadline, the condition is then still evaluated once more before the wait
             // fails.
-            let pause = $crate::next_pause(began);
-            let outcome = $crate::Condition::outcome($condition);
+            let pause = $crate::wait::next_pause(began);
+            let outcome = $crate::wait::Condition::outcome($condition);
             match (outcome, pause) {
                 (Ok(value), _) => break Ok(value),
                 (Err(_), Some($pause)) => $sleep,
-                (Err(seen), None) => break Err($crate::TimedOut { what: format!($($what)+), seen }),
+                (Err(seen), None) => break Err($crate::wait::TimedOut { what: format!($($what)+), seen }),
             }
         }
     }};

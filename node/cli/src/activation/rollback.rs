@@ -14,14 +14,14 @@ use tokio::time::{sleep, timeout};
 
 use super::systemd::systemctl;
 use super::{Activation, POLL_INTERVAL, Step, own_status, wait_for};
-use crate::cli::connect::{ask, connect_to_socket};
-use crate::cli::membership::begin_removal;
+use crate::connect::{ask, connect_to_socket};
+use crate::membership::begin_removal;
 
 /// How long the cluster may take to notice that this node's Samba has stopped, and then to remove the node.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What becomes of the node if its activation fails.
-pub(in crate::cli) enum OnFailure {
+pub(crate) enum OnFailure {
     /// No other machine knows the node, so its files go back to this state.
     Forget(Snapshot),
     /// The cluster has added the node. It is removed there, and then its files go back to this state.
@@ -33,22 +33,17 @@ pub(in crate::cli) enum OnFailure {
 /// The error of a setup that has failed, and could not put everything back.
 #[derive(Debug, thiserror::Error)]
 #[error("the setup has failed, and NOT everything was put back ({0})")]
-pub(in crate::cli) struct NotPutBack(String);
+pub(crate) struct NotPutBack(String);
 
 impl Activation {
     /// The roots of the shares that have one root on a mount.
-    pub(in crate::cli) fn roots(&self) -> impl Iterator<Item = PathBuf> {
+    pub(crate) fn roots(&self) -> impl Iterator<Item = PathBuf> {
         let shares = self.conf.iter().flat_map(|conf| &conf.shares);
         shares.filter(|it| it.has_fixed_path() && !it.bypasses_kernel()).map(|share| share.path.clone())
     }
 
     /// Takes back the node's files after a failure that came before the first step.
-    pub(in crate::cli) fn abandon(
-        &self,
-        config: &Config,
-        files: Snapshot,
-        cause: anyhow::Error,
-    ) -> anyhow::Error {
+    pub(crate) fn abandon(&self, config: &Config, files: Snapshot, cause: anyhow::Error) -> anyhow::Error {
         self.roll_back(config, &[], &OnFailure::Forget(files), cause)
     }
 

@@ -10,9 +10,9 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
 use super::{POLL_INTERVAL, own_entry};
-use crate::cli::connect::{Connection, connect_to_socket};
-use crate::cli::nodes;
-use crate::cli::output::Output;
+use crate::connect::{Connection, connect_to_socket};
+use crate::nodes;
+use crate::output::Output;
 
 /// How long the drain may take. An `smbd` process may need this long to sync its files, and stopping it
 /// earlier would lose its dirty opens.

@@ -23,7 +23,7 @@ use tracing::info;
 
 use super::environment::{Environment, clash};
 use super::retry;
-use crate::cli::connect::{Connection, connect_to_address};
+use crate::connect::{Connection, connect_to_address};
 
 /// How long a founding node may take to respond, including the DNS lookup of its name.
 const ASK_TIMEOUT: Duration = Duration::from_secs(7);

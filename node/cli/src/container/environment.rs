@@ -16,12 +16,12 @@ use daemon::telemetry;
 use smb_service::config::Network;
 use storage::config::StorageKind;
 
-use crate::cli::machine::with_port;
+use crate::machine::with_port;
 
-use crate::cli::in_container::PEERS;
+use crate::in_container::PEERS;
 
 /// Printed after the help of this command.
-pub(in crate::cli) const VARIABLES: &str = "\
+pub(crate) const VARIABLES: &str = "\
 Environment (see docs/operating/entry-point.md):
   HOLDFAST_SECRET       The secret of the cluster: at least 32 random characters.
   HOLDFAST_SECRET_FILE  A file that contains the secret, as an alternative to HOLDFAST_SECRET.
@@ -117,13 +117,13 @@ impl Environment {
 
 /// The variables that replace a setting. They are not written to the volume, because an older release would
 /// refuse the file after a rollback. The sidecar reads them itself.
-pub(in crate::cli) struct Overrides {
+pub(crate) struct Overrides {
     failover_addresses: Option<Vec<Network>>,
     is_dedicated: Option<bool>,
 }
 
 impl Overrides {
-    pub(in crate::cli) fn read() -> anyhow::Result<Self> {
+    pub(crate) fn read() -> anyhow::Result<Self> {
         Ok(Self {
             failover_addresses: variable("HOLDFAST_FAILOVER_ADDRESSES", |text| {
                 text.split(',').map(|it| it.trim().to_owned().try_into().map_err(Error::msg)).collect()
@@ -132,7 +132,7 @@ impl Overrides {
         })
     }
 
-    pub(in crate::cli) fn apply(self, config: &mut Config) {
+    pub(crate) fn apply(self, config: &mut Config) {
         if let (Some(addresses), Some(samba)) = (self.failover_addresses, &mut config.samba) {
             samba.failover_addresses = addresses;
         }

@@ -21,9 +21,9 @@ use support::program::last_lines;
 use tracing::warn;
 
 use super::environment::Environment;
-use crate::cli::findings::{Findings, Grade};
-use crate::cli::in_container::default_shim;
-use crate::cli::machine::PACKAGED_CONFIG;
+use crate::findings::{Findings, Grade};
+use crate::in_container::default_shim;
+use crate::machine::PACKAGED_CONFIG;
 
 /// Samba's default directory for CTDB's socket. The `ctdb` command looks only there.
 const CTDB_DIR: &str = "/run/ctdb";

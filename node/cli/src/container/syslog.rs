@@ -8,7 +8,7 @@ use tokio::net::UnixDatagram;
 use tracing::warn;
 
 use super::print_line;
-use crate::cli::output::printable;
+use crate::output::printable;
 
 const SOCKET: &str = "/dev/log";
 

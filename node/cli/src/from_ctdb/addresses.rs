@@ -10,11 +10,11 @@ use steering::public_addresses::PublicAddressConfig;
 use steering::public_addresses::interface::Interface;
 
 use super::column;
-use crate::cli::findings::Findings;
+use crate::findings::Findings;
 
 /// Lists the public addresses of all CTDB nodes. No `ctdb` command prints the prefix length, so the prefix
 /// and the interface are known only for the addresses in this node's `public_addresses` file.
-pub(in crate::cli) fn public_addresses() -> anyhow::Result<Vec<PublicAddressConfig>> {
+pub(crate) fn public_addresses() -> anyhow::Result<Vec<PublicAddressConfig>> {
     let local = of_this_node()?;
     let with_options = |text: &String| {
         let address: IpAddr = text.parse().with_context(|| format!("`ctdb ip` prints {text}"))?;

@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 const OMITTED: &str = "…";
 
 /// The literal text of Holdfast's own messages, without the values that are inserted at run time. There is
-/// one phrase per line. `node/build.rs` collects the phrases.
+/// one phrase per line. `node/cli/build.rs` collects the phrases.
 const PHRASES: &str = include_str!(concat!(env!("OUT_DIR"), "/phrases.txt"));
 
 /// Messages that systemd and the Rust runtime print when a process dies. Like Holdfast's own messages, they
@@ -280,7 +280,7 @@ mod tests {
         let filter = Filter::new(false);
         for text in [
             "node 2: No space left on device (os error 28)",
-            "panicked at node/src/cli.rs:12",
+            "panicked at node/cli/src/lib.rs:12",
             "the sidecar of node 3 has not answered for 12.3 s",
         ] {
             assert_eq!(filter.text(text), text);

@@ -5,6 +5,7 @@ use std::fs;
 use std::process::Command;
 
 use crate::sidecar::{Sidecar, Site, assert_says, end, holdfast, refused};
+use runner::wait;
 
 /// Builds a `holdfast addresses` command for the given test node.
 fn addresses(site: &Site, arguments: &str) -> Command {

@@ -5,6 +5,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
 use nix::sys::signal::{Signal, kill};
+use runner::wait;
 
 use crate::sidecar::{Sidecar, Site, assert_says, free_endpoint, refused};
 

@@ -8,6 +8,7 @@ use std::thread;
 use proto::pb::handles::v1::handle_request::Request;
 use proto::pb::handles::v1::handle_service_client::HandleServiceClient;
 use proto::pb::smb::v1 as smb;
+use runner::wait;
 use statedb::OpenDescription;
 use statedb::fixtures::description;
 

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use crate::sidecar::{Sidecar, Site, assert_says, files_under};
 use crate::smbd::Smbd;
+use runner::wait;
 
 /// About how many bytes of each file are changed, one at a time.
 const OFFSETS_PER_FILE: usize = 32;

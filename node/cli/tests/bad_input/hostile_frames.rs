@@ -189,7 +189,8 @@ fn a_claim_of_a_purged_open_is_refused() {
     let mut smbd = Smbd::welcome(&site.run_dir);
     assert_eq!(smbd.tree_connect("data").expect("an answer"), Some(Reply::Proceed));
 
-    let claimed = open_global(include_str!("../../../samba/testdata/v4_17/rwh_v2_locks_reclaimed.txt"));
+    let claimed =
+        open_global(include_str!("../../../../samba/records/testdata/v4_17/rwh_v2_locks_reclaimed.txt"));
     let claim = store_open(Intent::Claim, 1, claimed);
     assert!(matches!(smbd.ask(&claim), Ok(Some(Reply::Need { .. }))));
     assert_eq!(
@@ -208,7 +209,7 @@ fn a_durable_open_without_a_tree_connect_is_counted_as_not_protected() {
     let mut smbd = Smbd::welcome(&site.run_dir);
     assert_eq!(smbd.tree_connect("data").expect("an answer"), Some(Reply::Proceed));
 
-    let open = open_global(include_str!("../../../samba/testdata/v4_17/rwh_v2_locks.txt"));
+    let open = open_global(include_str!("../../../../samba/records/testdata/v4_17/rwh_v2_locks.txt"));
     let store = store_open(Intent::Claim, 0, open);
     assert_eq!(smbd.ask(&store).expect("an answer"), Some(Reply::NotDurable));
     sidecar.wait_for_log("without the VFS module");

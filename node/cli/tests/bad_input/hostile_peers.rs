@@ -5,11 +5,12 @@ use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use node::cluster::identity::checksum;
+use cluster::identity::checksum;
 use prost::Message;
 use proto::pb::raft::v1 as pb;
 use proto::pb::raft::v1::raft_client::RaftClient;
 use proto::pb::storage::v1 as storage;
+use runner::wait;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 

@@ -18,7 +18,7 @@ fn full_pipe() -> (PipeReader, PipeWriter) {
 
 fn wait_for_leader(site: &Site) {
     let has_leader = || site.try_status().is_ok_and(|status| status["leader"] == 1);
-    wait::blocking_until!(has_leader(), "{:?}", site.try_status());
+    runner::wait::blocking_until!(has_leader(), "{:?}", site.try_status());
 }
 
 #[test]

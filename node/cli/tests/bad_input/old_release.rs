@@ -10,6 +10,7 @@ use std::process::Command;
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
+use runner::wait;
 use statedb::store::directory::MARKER;
 
 use crate::sidecar::{Sidecar, Site, assert_says, end, files_under, holdfast, refused};

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
+use runner::wait;
 use shim_protocol::Database;
 
 use crate::sidecar::{Sidecar, Site, assert_says, holdfast};

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use runner::wait;
 use serde_json::Value;
 
 use crate::sidecar::{Ended, Sidecar, Site, assert_says, end, holdfast};

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use runner::wait;
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 

@@ -9,6 +9,7 @@ use proto::pb::handles::v1 as pb;
 use proto::pb::handles::v1::handle_request::Request;
 use proto::pb::handles::v1::handle_response::Result as Said;
 use proto::pb::handles::v1::handle_service_client::HandleServiceClient;
+use runner::wait;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status, Streaming};
 

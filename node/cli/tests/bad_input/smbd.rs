@@ -4,6 +4,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
+use runner::wait;
 use shim_protocol::{FrameBuffer, Intent, Record, Reply, Request};
 
 /// The instance of `smbd` to which all processes in these tests belong.

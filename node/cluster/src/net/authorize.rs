@@ -111,7 +111,7 @@ mod tests {
         let writer = Arc::new(File::options().append(true).open(log.path()).expect("it exists"));
         let _logs = tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(writer).finish());
         let mut services = Authorized(service_fn(async |request: Request<Body>| {
-            wait::let_pass("a slow handler", Duration::from_millis(10)).await;
+            runner::wait::let_pass("a slow handler", Duration::from_millis(10)).await;
             let mut answer = Response::new(Body::empty());
             if request.uri().path().ends_with("/CloseHandle") {
                 answer.extensions_mut().insert(Changed("durable_file_id=7".to_owned()));
@@ -124,7 +124,7 @@ mod tests {
             *request.uri_mut() = format!("/holdfast.ops.v1.Ops/{method}").parse().expect("a path");
             request.extensions_mut().insert(Caller::at_unix_socket(Role::Operator, 0, None));
             drop(services.call(request));
-            wait::until!(
+            runner::wait::until!(
                 std::fs::read_to_string(log.path()).expect("a log").contains(expected),
                 "{expected}"
             );

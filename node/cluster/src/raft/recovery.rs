@@ -11,7 +11,7 @@
 //!   the barrier, because that member would then not have acknowledged the barrier. After the barrier, each
 //!   member refuses the candidate, because the candidate's log lacks the barrier.
 //!
-//! `tests/raft-model` checks this argument.
+//! `tests/models/src/raft.rs` checks this argument.
 
 pub(super) mod confirmations;
 pub(super) mod formation;

@@ -13,6 +13,7 @@ use openraft::raft::VoteResponse;
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{RaftMetrics, StorageError};
 use proto::pb::raft::v1 as pb;
+use runner::wait;
 use statedb::fixtures::description;
 use statedb::store::StoreError;
 use statedb::store::applied::AppliedStore;

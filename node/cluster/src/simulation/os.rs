@@ -1,8 +1,8 @@
 //! The simulated operating system. It implements [`crate::os`] for simulated nodes, and provides their
 //! clocks.
 //!
-//! Only a thread inside [`seeds::simulate`] sees the simulation. All other threads use the real operating
-//! system, so other unit tests are not affected.
+//! Only a thread inside [`runner::seeds::simulate`] sees the simulation. All other threads use the real
+//! operating system, so other unit tests are not affected.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
-use seeds::{CLOCK, Clock};
+use runner::seeds::{CLOCK, Clock};
 use statedb::LogId;
 use statedb::store::StoreError;
 use statedb::store::log::{Entry, OnSynced, Vote};

@@ -357,7 +357,7 @@ impl World {
         running.filter_map(|node| node.process.as_mut()).for_each(|process| process.run(now_ms + 1));
         self.now_ms += 1;
 
-        if let Some(violation) = seeds::first_panic().or_else(|| self.violation.take()) {
+        if let Some(violation) = runner::seeds::first_panic().or_else(|| self.violation.take()) {
             return Err(violation);
         }
         let processes = self.nodes.iter().filter_map(|(id, node)| Some((*id, node.process.as_ref()?)));

@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 
 use cluster::liveness::PeerStatus;
 use cluster::members::Member;
+use health::facts::Difference;
+use health::prediction::{Census, Servers};
+use health::{Address, Evidence, Verdict};
 use proto::pb::ops::v1::{self as pb, Awaited};
 use proto::pb::smb::v1::RemediationStep;
 use statedb::{DrainCause, Millis, Node, NodeId, NodeState, Owner, ShareName, State, StorageState};
 use steering::public_addresses::config::key;
 use steering::public_addresses::{PublicAddressConfig, are_all_active, has_ctdbd};
 use support::os;
-use verdict::facts::Difference;
-use verdict::prediction::{Census, Servers};
-use verdict::{Address, Evidence, Verdict};
 
 use super::parts::Parts;
 use super::reports::{Counted, Current, Received};

@@ -9,6 +9,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use health::Verdict;
+use health::preference::Yield;
 use proto::pb::ops::v1 as pb;
 use smb_service::checks::rehearsal;
 use smb_service::service::ClusterResults;
@@ -18,8 +20,6 @@ use support::checks::{Check, CheckResult, Probe};
 use support::health_warning::Topic;
 use support::tasks;
 use tokio::time::sleep;
-use verdict::Verdict;
-use verdict::preference::Yield;
 
 use super::parts::Parts;
 
@@ -257,7 +257,7 @@ impl Parts {
             None => Turn::First,
         });
         if let Some(service) = self.smb_service.get() {
-            let near = verdict.nodes.iter().filter(|node| verdict::are_at_one_site(node, own));
+            let near = verdict.nodes.iter().filter(|node| health::are_at_one_site(node, own));
             let servers = near.filter(|node| node.report.as_ref().is_some_and(|it| it.has_samba));
             let ahead_ms = servers.map(|node| node.clock_ahead_ms).fold(0, i64::min);
             let checks = own.report.iter().flat_map(|report| &report.checks);

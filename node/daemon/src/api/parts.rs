@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use cluster::net::transport::Transport;
 use cluster::raft::RaftNode;
+use health::name_of;
 use parking_lot::Mutex;
 use prometheus_client::encoding::prometheus_text;
 use prometheus_client::metrics::family::Family;
@@ -24,7 +25,6 @@ use support::health_warning::{HealthWarning, Topic};
 use support::log_queue::LOG;
 use support::metrics::{self, gauge, gauges};
 use support::os;
-use verdict::name_of;
 
 use super::reports::Reports;
 use crate::config::Config;

@@ -7,12 +7,12 @@
 //! difference is reported.
 
 use cluster::authentication::Authenticator;
+use health::facts::Difference;
 use proto::pb::ops::v1::{Facts, Finding, NodeReport};
 use proto::pb::raft::v1::ReportRequest;
 use smb_service::checks::probes::is_about_accounts;
 use statedb::NodeId;
 use support::health_warning::Topic;
-use verdict::facts::Difference;
 
 use super::parts::Parts;
 

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use health::Verdict;
 use remediation::{Ages, Cluster, Report};
 use statedb::{Command, NodeId, Outcome, Owner, Remedy, State, Step, Votes};
 use support::checks::Check;
 use tokio::time::sleep;
 use tracing::{debug, error, info, warn};
-use verdict::Verdict;
 
 use super::parts::Parts;
 
@@ -58,7 +58,7 @@ impl Parts {
         let silent =
             known.into_iter().filter(|id| verdict.has_quorum && self.is_silent(*id, &verdict)).collect();
         let working = verdict.nodes.iter().filter(|node| node.votes).map(|node| NodeId(node.node_id));
-        let votes = Votes { majority: verdict::majority(&verdict.nodes) as u64, working: working.collect() };
+        let votes = Votes { majority: health::majority(&verdict.nodes) as u64, working: working.collect() };
         // Joint consensus needs two majorities, and `votes` describes only one.
         let are_voters_changing = self.raft.members().is_joint();
         let moves_addresses = !self.addresses.get().is_empty();

@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use health::facts::{self, Difference};
+use health::prediction::Census;
 use parking_lot::Mutex;
 use proto::pb::ops::v1::{Facts, NodeReport};
 use statedb::NodeId;
 use support::os;
-use verdict::facts::{self, Difference};
-use verdict::prediction::Census;
 
 /// A node's report is ignored once it is this old. Normally it is replaced sooner: the next report is
 /// requested within 1 s, and takes at most 1 s to arrive.
@@ -40,7 +40,7 @@ pub(crate) struct Reports {
     /// For each node, the last log index as of which it had its clients, and how many of their opens were not
     /// replicated then.
     pub(super) never_durable: Mutex<BTreeMap<NodeId, (u64, u64)>>,
-    pub(super) able_nodes: Mutex<verdict::preference::AbleNodes>,
+    pub(super) able_nodes: Mutex<health::preference::AbleNodes>,
 }
 
 /// The last count of the replicated opens.

@@ -1,9 +1,9 @@
 //! Decides which failovers and drains of the history have worked.
 
 use cluster::history::{ReplicatedHistory, opens_of};
+use health::check_scripts;
 use proto::pb::ops::v1 as pb;
 use statedb::{DurableFileId, State};
-use verdict::check_scripts;
 
 /// Whether each handle of a failover has come back, apart from those that a check script may lose anywhere.
 /// `opens` are those that the history lists for it. `waiting_in_vain` counts the waiting handles that a

@@ -35,7 +35,7 @@ struct Run {
 }
 
 fn for_each_seed(test: impl Fn(&mut Run)) {
-    for seed in seeds::named_or(0..30) {
+    for seed in runner::seeds::named_or(0..30) {
         eprintln!("HOLDFAST_SEEDS={seed}");
         let mut random = StdRng::seed_from_u64(seed);
         let (servers, voters) = [(2, 1), (3, 0), (3, 0), (4, 1)][random.random_range(0..4)];

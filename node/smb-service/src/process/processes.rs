@@ -348,7 +348,7 @@ mod tests {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         assert!(!is_ending(child.id()));
         child.kill().unwrap();
-        wait::blocking_until!(is_ending_or_killed(child.id()), "the effect of the kill");
+        runner::wait::blocking_until!(is_ending_or_killed(child.id()), "the effect of the kill");
         child.wait().unwrap();
         assert!(is_ending(child.id()));
     }

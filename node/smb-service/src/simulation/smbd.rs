@@ -62,7 +62,7 @@ pub(super) fn accept(node: u64, client: u64) -> Option<u32> {
 
 /// Returns a sample record of `database` that was captured from a real `smbd`.
 fn sample(database: Database) -> Vec<u8> {
-    let mut lines = include_str!("../../../../samba/testdata/v4_17/rwh_v2_locks.txt").lines();
+    let mut lines = include_str!("../../../../samba/records/testdata/v4_17/rwh_v2_locks.txt").lines();
     let hex = lines.find_map(|line| line.strip_prefix(database.file_name())?.split(' ').nth(2)).unwrap();
     (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
 }

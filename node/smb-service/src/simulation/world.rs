@@ -300,7 +300,7 @@ impl World {
     pub(super) fn tick(&mut self) {
         self.now_ms += TICK_MS;
         let now_ms = self.now_ms;
-        seeds::CLOCK.set(Some(seeds::Clock { now_ms, wrong_s: 0 }));
+        runner::seeds::CLOCK.set(Some(runner::seeds::Clock { now_ms, wrong_s: 0 }));
         let arrives =
             |write: &mut Write| write.arrives_at_ms <= now_ms && !self.machines[&write.node].is_cut_off;
         for Write { node, file, number, .. } in Vec::from_iter(self.writes.extract_if(.., arrives)) {

@@ -112,7 +112,7 @@ mod tests {
             let known = || output("ip", &["neighbour", "show", "to", address, "dev", "there"]);
             assert!(!known().contains(&own), "{}", known());
             announce(ip, &interface).expect("root may send it");
-            wait::blocking_until!(known().contains(&own), "{own} in {}", known());
+            runner::wait::blocking_until!(known().contains(&own), "{own} in {}", known());
         }
     }
 

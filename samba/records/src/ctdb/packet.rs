@@ -309,7 +309,7 @@ mod tests {
             bodies.push((packet.request, packet.operation, packet.body.len()));
             rest = &rest[length..];
         }
-        assert_eq!(rest, []);
+        assert_eq!(rest, b"");
         assert_eq!(bodies, [(1, REQ_CONTROL, 28 + 4), (2, REQ_CALL, 24 + 5), (3, REQ_CONTROL, 28)]);
     }
 

@@ -6,7 +6,7 @@
 use std::ffi::{CString, c_int};
 use std::rc::Rc;
 
-use durability::{Change, Errno, Wait};
+use shim_core::{Change, Errno, Wait};
 use shim_protocol::Database;
 
 use super::driver::{self, Changing};

@@ -15,7 +15,7 @@ use std::os::fd::AsRawFd;
 use std::rc::Rc;
 use std::time::Duration;
 
-use durability::{SyncResult, Wait};
+use shim_core::{SyncResult, Wait};
 use shim_protocol::BACKGROUND_SYNC_THREAD;
 
 use super::sync::{self, Duplicates};

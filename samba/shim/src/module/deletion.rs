@@ -17,7 +17,7 @@ use std::ffi::{CStr, c_int};
 use std::ptr;
 use std::time::Duration;
 
-use durability::Comparison;
+use shim_core::Comparison;
 use shim_protocol::paths::{ConfiguredPath, OUTSIDE_SHARE, RelativePath, ShareRoot};
 use shim_protocol::{ANY_FILE, Deleted, Deletion, Refusal, Reply, Request};
 

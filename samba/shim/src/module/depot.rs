@@ -11,7 +11,7 @@ use std::mem::ManuallyDrop;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use durability::SyncResult;
+use shim_core::SyncResult;
 
 use super::sync::{self, Plan};
 use super::{driver, output, tree_connect};

@@ -1,4 +1,4 @@
-//! Feeds the [`durability::Machine`] of each file, and carries out its actions. The machine makes all
+//! Feeds the [`shim_core::Machine`] of each file, and carries out its actions. The machine makes all
 //! decisions about announcements, syncs and reports.
 
 use std::cell::{Cell, RefCell};
@@ -6,7 +6,7 @@ use std::mem::{self, ManuallyDrop};
 use std::rc::Rc;
 use std::time::Duration;
 
-use durability::{Action, Announcement, Audience, Change, Machine, Marks, Mode, SyncResult, Wait};
+use shim_core::{Action, Announcement, Audience, Change, Machine, Marks, Mode, SyncResult, Wait};
 use shim_protocol::{BACKGROUND_SYNC_THREAD, FileState, Reply, Request};
 
 use super::files::{self, File, Open, Unreported};

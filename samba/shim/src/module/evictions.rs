@@ -60,7 +60,7 @@ pub(super) fn confirm(
 ) -> Option<(FileStamp, i64)> {
     let (own_ns, slowest_ns) = (time_of_day_ns(), self_fence::page().map(PageReader::slowest_time_of_day_ns));
     let stamp = read()?;
-    let until_ns = |slowest_ns| durability::unchanged_until_ns(stamp, own_ns, slowest_ns) - MARGIN_NS;
+    let until_ns = |slowest_ns| shim_core::unchanged_until_ns(stamp, own_ns, slowest_ns) - MARGIN_NS;
     Some((stamp, slowest_ns.filter(|_| is_concerned).map_or(0, until_ns)))
 }
 

@@ -10,7 +10,7 @@ use std::ffi::CString;
 use std::mem::ManuallyDrop;
 use std::rc::Rc;
 
-use durability::{Machine, Mode};
+use shim_core::{Machine, Mode};
 use shim_protocol::{Database, FileStamp, HandleState};
 
 use super::evictions::Confirmations;

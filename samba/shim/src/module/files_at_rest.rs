@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use durability::Mode;
+use shim_core::Mode;
 
 use super::task::{Task, Waker};
 use super::{driver, evictions, files, stamp};

@@ -11,7 +11,7 @@
 use std::mem;
 use std::rc::Rc;
 
-use durability::Wait;
+use shim_core::Wait;
 use shim_protocol::{Database, Reply, Request, TdbError};
 
 use super::files::{self, Unreported};

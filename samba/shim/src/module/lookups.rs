@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::ffi::CStr;
 use std::mem::ManuallyDrop;
 
-use durability::Mode;
+use shim_core::Mode;
 use shim_protocol::page::key_hash;
 
 use super::files::Path;

@@ -12,7 +12,7 @@ use std::cell::{Cell, RefCell};
 use std::mem::ManuallyDrop;
 use std::rc::{Rc, Weak};
 
-use durability::Errno;
+use shim_core::Errno;
 
 use super::output::{self, Barrier};
 use crate::abi::smbd::{Conn, Fsp};

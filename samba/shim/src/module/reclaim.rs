@@ -3,7 +3,7 @@
 //! The record of an open contains a *cookie*, which holds the metadata that the file had when the client was
 //! disconnected. Samba refuses a reclaim if the file's current metadata differ from the cookie. But a node
 //! that dies cannot save the metadata in the cookie. So this module itself compares the file with the state
-//! that the cluster has recorded ([`durability::Found::compare`]). It then updates the cookie, so that
+//! that the cluster has recorded ([`shim_core::Found::compare`]). It then updates the cookie, so that
 //! Samba's comparison succeeds.
 //!
 //! ```text
@@ -20,7 +20,7 @@
 use std::cell::Cell;
 use std::ffi::{CStr, CString, c_int};
 
-use durability::{Comparison, Found};
+use shim_core::{Comparison, Found};
 use shim_protocol::{FileState, Intent, Refusal, Request, time_of_day_ns};
 
 use super::own_opens::own_opens;

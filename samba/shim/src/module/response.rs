@@ -16,7 +16,7 @@ use std::ffi::{CStr, c_char, c_int};
 use std::mem;
 use std::rc::Rc;
 
-use durability::{Errno, Wait};
+use shim_core::{Errno, Wait};
 use shim_protocol::{HandleState, Request};
 
 use super::demand::{self, Outcome};

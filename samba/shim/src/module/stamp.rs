@@ -1,6 +1,6 @@
-//! Reads the state of a file, which [`durability::Found::compare`] checks.
+//! Reads the state of a file, which [`shim_core::Found::compare`] checks.
 
-use durability::Found;
+use shim_core::Found;
 use shim_protocol::FileStamp;
 
 use super::dead_mount;

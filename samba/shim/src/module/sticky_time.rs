@@ -9,7 +9,7 @@
 //! As a limitation, the restored time can overwrite a time that was set through another handle in the last
 //! second before a failover.
 
-use durability::Change;
+use shim_core::Change;
 
 use super::driver::{self, Changing};
 use super::{files, stamp, sync};

@@ -20,7 +20,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::rc::Rc;
 use std::{fs, ptr, thread};
 
-use durability::{Errno, SyncResult};
+use shim_core::{Errno, SyncResult};
 
 use super::unsynced::{self, Changes, Part};
 use crate::abi::errno;

@@ -10,6 +10,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use runner::wait;
 use shim_protocol::{BoundService, Database, FilterKey, FrameBuffer, Limits, PageWriter, Reply, Request};
 
 /// How often the self-fence thread of a test program checks its service lease.
@@ -331,7 +332,7 @@ impl Program {
 
     fn under_the_shim() -> Command {
         let mut command = Command::new(program_path());
-        command.env("LD_PRELOAD", holdfast_tdb::built_library_path().expect("the shim is built"));
+        command.env("LD_PRELOAD", runner::built::shim().expect("the shim is built"));
         command
     }
 

@@ -3,10 +3,8 @@
 use std::{cell::Cell, net::SocketAddr};
 
 use futures::future::{join_all, select_all};
-use harness::{
-    net,
-    smbtorture::{self, TestResult},
-};
+use harness::net;
+use programs::smbtorture::{self, TestResult};
 
 use super::until_vacuumed;
 use crate::prelude::*;

@@ -1,7 +1,7 @@
 //! A fault at every request of everyday jobs, beside a lost connection to plain Samba. See
-//! [`harness::busy::sweep`].
+//! [`programs::busy::sweep`].
 
-use harness::busy::sweep::{Case, Fault, Moment, Sweep};
+use programs::busy::sweep::{Case, Fault, Moment, Sweep};
 
 use crate::data_safety::scene::assert_none;
 use crate::prelude::*;

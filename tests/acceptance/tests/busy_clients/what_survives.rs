@@ -61,7 +61,7 @@ async fn hold(scene: &Scene, row: &str, is_persistent: bool) -> Held {
 }
 
 async fn check_column(options: ClusterOptions, heading: &str, is_persistent: bool) {
-    let readme = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../README.md")).unwrap();
+    let readme = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../README.md")).unwrap();
     let table = readme
         .lines()
         .skip_while(|line| !line.starts_with("| What is open"))

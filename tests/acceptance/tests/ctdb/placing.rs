@@ -9,6 +9,7 @@ use harness::{
     samba::{SambaSite, Smbd, SmbdOptions, images_of_opens},
     smb_client::{Client, CreateRequest, Tree},
 };
+use runner::wait;
 use samba::{
     CtdbError, EditError, ImageChange, Layout, LocalDatabases, Location, OpenImage, PlaceError, StoreError,
     databases::{RecordStore, Table},

@@ -2,10 +2,10 @@
 
 use std::{cell::RefCell, pin::pin, process::Command};
 
+use cluster::config::Profile;
 use futures::future::{join_all, try_join_all};
 use futures::{StreamExt, stream};
 use harness::smb_client::Visit;
-use node::cluster::config::Profile;
 
 use crate::data_safety::scene::{Mode, NEW, OLD, Scene, assert_none, reading};
 use crate::prelude::*;

@@ -7,9 +7,9 @@ use std::{
 
 use futures::future::join_all;
 use harness::workload::ClientWithOpens;
-use node::smb_service::HELD_MAX;
 use proto::pb::ops::v1::DrainNodeRequest;
 use serde_json::Value;
+use smb_service::HELD_MAX;
 use statedb::ClusterVersion;
 
 use crate::{failover::reclaim::fill_and_lose, prelude::*};

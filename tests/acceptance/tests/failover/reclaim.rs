@@ -8,10 +8,8 @@ use std::{
     },
 };
 
-use harness::{
-    smbtorture::{self, TestResult},
-    workload::ClientWithOpens,
-};
+use harness::workload::ClientWithOpens;
+use programs::smbtorture::{self, TestResult};
 
 use crate::prelude::*;
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use harness::smbtorture::{self, TestResult};
+use programs::smbtorture::{self, TestResult};
 use samba::OpenImage;
 use shim_protocol::page::NODE_SLOTS;
 

@@ -1,7 +1,7 @@
 //! Tests changing the cluster's timeouts and limits while clients are working. No open may be lost or end up
 //! with two owners.
 
-use node::cluster::config::TimingConfig;
+use cluster::config::TimingConfig;
 use proto::pb::ops::v1::{ChangeSettingsRequest, Setting, SettingsRequest, SettingsResponse};
 
 use crate::prelude::*;

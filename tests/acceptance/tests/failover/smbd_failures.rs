@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 
+use cluster::config::TimingConfig;
 use futures::{StreamExt, stream};
 use harness::{
     process::{is_zombie, open_files},
     workload::{GrantedOpen, PlannedOpen, until_durable},
 };
-use node::cluster::config::TimingConfig;
 use statedb::Open;
 
 use crate::prelude::*;

@@ -188,7 +188,7 @@ fn nothing_moves_while_all_nodes_are_equally_unhealthy_and_a_healthy_node_return
 #[test(Samba, Networks, Long)]
 fn the_setting_holds_a_drain_back_and_the_status_and_the_events_say_why() {
     in_network(async {
-        let guide = fs::read_to_string("../docs/operating/remediation.md").unwrap();
+        let guide = fs::read_to_string("../../docs/operating/remediation.md").unwrap();
         let shown = Vec::from_iter(
             guide.lines().filter(|line| line.starts_with("    ") && line.contains("step")).map(str::trim),
         );

@@ -5,7 +5,7 @@ use futures::{
     future::{join_all, try_join_all},
     stream::FuturesUnordered,
 };
-use node::cli::connect::Target;
+use holdfast::connect::Target;
 use proto::pb::events::v1::{
     WatchRequest, event::Kind, event_service_client::EventServiceClient, watch_response::Response,
 };

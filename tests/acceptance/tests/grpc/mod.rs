@@ -24,7 +24,7 @@ async fn start(options: ClusterOptions) -> (Cluster, Vec<SmbServer>) {
     let tls = Some(certificate(&cluster, "smb-server-x"));
     for node in [0, 1] {
         let address = Some(cluster.address(node).to_string());
-        let target = node::cli::connect::Target { address, tls: tls.clone(), config: PathBuf::new() };
+        let target = holdfast::connect::Target { address, tls: tls.clone(), config: PathBuf::new() };
         let channel = target.connect().await.unwrap().channel;
         servers.push(SmbServer::attach_over(channel, Instance(rand::random())).await.unwrap());
     }

@@ -2,8 +2,8 @@
 
 use std::{net::IpAddr, sync::Arc};
 
+use cluster::config::Profile;
 use harness::machines::Machine;
-use node::cluster::config::Profile;
 use statedb::ClusterVersion;
 
 use crate::moved_addresses::{

@@ -8,7 +8,7 @@ use std::{
 
 use futures::{StreamExt, TryStreamExt, future::join_all, stream};
 use harness::process::{ProcessGroup, peak_memory};
-use node::cli::connect::Target;
+use holdfast::connect::Target;
 use proto::pb::ops::v1::StatusRequest;
 
 use crate::prelude::*;

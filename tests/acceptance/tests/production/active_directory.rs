@@ -4,6 +4,7 @@
 use std::{fs, path::Path, thread};
 
 use crate::booted::{MACHINES, Machine, follow, in_own_network, package, steps};
+use runner::wait;
 
 /// The password of all users, as an environment variable for Samba's programs.
 const PASSWORD: &str = "PASSWD=Test-1234";
@@ -82,8 +83,11 @@ struct Domain {
 impl Domain {
     fn boot(dir: &Path) -> Self {
         for script in ["domain-controller", "client.py"] {
-            fs::copy(Path::new(env!("CARGO_MANIFEST_DIR")).join("production").join(script), dir.join(script))
-                .unwrap();
+            fs::copy(
+                Path::new(env!("CARGO_MANIFEST_DIR")).join("../production").join(script),
+                dir.join(script),
+            )
+            .unwrap();
         }
         let boot = |machine| {
             let machine = Machine::boot_connected(machine, dir);

@@ -6,6 +6,7 @@ use std::{
 };
 
 use harness::process::ProcessGroup;
+use runner::wait;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::{

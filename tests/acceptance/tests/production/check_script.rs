@@ -2,8 +2,8 @@
 
 use std::process::Stdio;
 
-use harness::linux::{Guest, Kernel};
 use harness::machines::Machine;
+use programs::linux::{Guest, Kernel};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::guide;
@@ -24,7 +24,7 @@ impl Trial {
         let machines = Vec::from_iter((0..3).map(|_| Machine::separate().into()));
         let cluster = Cluster::start(pair().on(&machines).with_public_address()).await.unwrap();
         let guest = Guest::boot(Kernel::Current).await.unwrap();
-        guest.sh(concat!("cp ", env!("CARGO_MANIFEST_DIR"), "/../deploy/clients/* /run")).await.unwrap();
+        guest.sh(concat!("cp ", env!("CARGO_MANIFEST_DIR"), "/../../deploy/clients/* /run")).await.unwrap();
         Self { cluster, guest, machines }
     }
 

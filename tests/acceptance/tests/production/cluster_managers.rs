@@ -222,7 +222,7 @@ fn start_pacemaker(pair: &Pair, volume: &Volume) {
     for server in pair.servers() {
         // systemd shares the mounts with the sidecar's sandbox on a real machine, but not in a container.
         server.run(&format!("mknod /dev/san b {major} {minor} && mount --make-rshared /"));
-        let agent = concat!(env!("CARGO_MANIFEST_DIR"), "/production/fence_test");
+        let agent = concat!(env!("CARGO_MANIFEST_DIR"), "/../production/fence_test");
         fs::copy(agent, server.path("/usr/sbin/fence_test")).unwrap();
         server.run(&format!(
             "systemctl stop smbd && mkdir /srv/data && sed -i 's|{share}|/srv/data|' /etc/samba/smb.conf && \

@@ -7,8 +7,9 @@ use serde_json::{Value, json};
 
 use crate::{common::separate, prelude::Cluster};
 
-const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/monitoring/prometheus-alerts.yml");
-const DASHBOARD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/monitoring/grafana-dashboard.json");
+const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/monitoring/prometheus-alerts.yml");
+const DASHBOARD: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/monitoring/grafana-dashboard.json");
 
 /// Each line has the name of an alert, followed by its input series, separated by `|`. A series has four
 /// fields, separated by `;`: its name, its labels, its values in an unhealthy cluster, and its values in a
@@ -114,7 +115,7 @@ async fn prometheus_only_asks_for_a_drill_of_a_standby_and_reports_an_outage_and
     prometheus.arg(format!("--web.listen-address={address}")).current_dir(&dir);
     let _prometheus = ProcessGroup::spawn(prometheus).unwrap();
     let wait_for = |expression: &str, series: usize| {
-        wait::blocking_until!(
+        runner::wait::blocking_until!(
             query(address, expression).filter(|count| *count == series),
             "{expression} has {series} series"
         );

@@ -6,7 +6,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use node::cluster::net::{pki::Authority, tls::Tls};
+use cluster::net::{pki::Authority, tls::Tls};
+use runner::wait;
 
 use crate::{
     booted::package,

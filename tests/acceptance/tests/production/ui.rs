@@ -67,7 +67,7 @@ async fn take_picture(machines: &[Arc<Machine>]) {
     let picture = browser.screenshot_through("#failovers").await;
     assert!(picture.starts_with(b"\x89PNG"));
     if std::env::var_os("UPDATE").is_some() {
-        fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/images/ui.png"), picture).unwrap();
+        fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/images/ui.png"), picture).unwrap();
     }
 }
 

@@ -3,6 +3,7 @@
 
 use harness::cluster_fs::FsKind::{self, Cephfs, CephfsModule, Glusterfs, GlusterfsModule};
 use harness::samba::DurabilityMode;
+use runner::wait;
 
 use super::*;
 use crate::data_safety::scene::LONG_AGO;

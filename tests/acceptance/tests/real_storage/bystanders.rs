@@ -2,6 +2,7 @@
 //! dedicated mount without such a program, the fence does not wait for Ceph's timeout.
 
 use harness::cluster_fs::FsKind::Cephfs;
+use runner::wait;
 
 use super::*;
 

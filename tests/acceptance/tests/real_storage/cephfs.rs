@@ -3,6 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 
 use harness::cluster_fs::FsKind::{Cephfs, CephfsModule};
+use runner::wait;
 
 use super::*;
 use crate::data_safety::scene::LONG_AGO;

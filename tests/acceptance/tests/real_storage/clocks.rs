@@ -3,6 +3,7 @@
 use std::{os::unix::fs::MetadataExt, time::UNIX_EPOCH};
 
 use harness::{cluster_fs::FsKind, preload::Preload};
+use runner::wait;
 
 use super::*;
 

@@ -79,7 +79,7 @@ fn each_node_tries_a_fence_that_fails_and_no_handle_expires_until_it_is_confirme
             cluster.wait_for_log(node, "an attempt at the storage fence has failed").await.unwrap();
         }
         until_warned(cluster, &["holdfast nodes confirm-fence 1"]).await;
-        wait::let_pass("the timeout of a handle", timeout).await;
+        runner::wait::let_pass("the timeout of a handle", timeout).await;
         assert!(cluster.holdfast(1, &["nodes", "confirm-fence", "1"]).status().unwrap().success());
         fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
         reclaim(files.share(), &short).await.unwrap();

@@ -1,6 +1,7 @@
 //! A real GlusterFS.
 
 use harness::cluster_fs::FsKind::{Glusterfs, GlusterfsModule};
+use runner::wait;
 
 use super::*;
 

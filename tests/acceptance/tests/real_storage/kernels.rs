@@ -13,6 +13,7 @@ use harness::{
     process::ProcessGroup,
     workload::{GrantedOpen, PlannedOpen},
 };
+use runner::wait;
 
 use super::*;
 use crate::booted::{SHARE, connect};
@@ -90,8 +91,7 @@ impl<'a> Guests<'a> {
         // Use the release build, which `make search` makes. An unoptimised sidecar would saturate an
         // emulated processor.
         let built = [
-            harness::shipped("holdfast")
-                .unwrap_or_else(|| Path::new(PROGRAM).with_file_name("../release/holdfast")),
+            harness::shipped("holdfast").unwrap_or_else(|| runner::built::file("../release/holdfast")),
             harness::shim().unwrap(),
         ];
         built.iter().for_each(|file| drop(this.sh(&format!("strip -o {dir}/$(basename {file:?}) {file:?}"))));
@@ -109,7 +109,7 @@ impl<'a> Guests<'a> {
 
     fn command(script: &str) -> Command {
         let mut command = Command::new("sh");
-        command.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).args(["-ec", script]);
+        command.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).args(["-ec", script]);
         command
     }
 

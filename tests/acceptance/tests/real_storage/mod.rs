@@ -14,7 +14,8 @@ mod writer;
 
 use std::{convert::identity, sync::Arc};
 
-use harness::{benchmark::TenFiles, cluster_fs::FsOptions};
+use harness::cluster_fs::FsOptions;
+use programs::benchmark::TenFiles;
 use proto::pb::ops::v1::{Condition, FailoverStepKind as Step};
 
 use crate::data_safety::slow_changes::slow_changes;

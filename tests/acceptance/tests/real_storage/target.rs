@@ -2,6 +2,7 @@
 //! dead node has used.
 
 use harness::cluster_fs::FsKind::{Cephfs, CephfsModule};
+use runner::wait;
 
 use super::*;
 

@@ -4,6 +4,7 @@
 use super::kernels::{Guests, PACKAGES, on_both, run, try_on};
 use super::{writer::Writer, *};
 use crate::guide::steps;
+use runner::wait;
 
 const PUBLIC: &str = "192.0.2.10";
 

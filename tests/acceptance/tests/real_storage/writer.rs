@@ -5,6 +5,7 @@ use std::{
     thread::{self, JoinHandle},
 };
 
+use runner::wait;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::*;

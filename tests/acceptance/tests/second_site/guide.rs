@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::net::IpAddr;
 
-use harness::linux::{Guest, Kernel};
+use programs::linux::{Guest, Kernel};
 
 use super::sites::{DISTANCE, GUIDE, PACKAGES, PROJECTS, REMOTE, Sites, Writers, connect};
 use crate::guide;

@@ -89,7 +89,7 @@ impl Sites {
         fs::write(cluster.config_file(node), config + &with_addresses(&section.block)).unwrap();
         let hooks = cluster.hooks_dir(node);
         let commands = with_addresses(&hook.block)
-            .replace("/usr/share/doc/holdfast", concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+            .replace("/usr/share/doc/holdfast", concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
             .replace("/etc/holdfast/hooks.d", hooks.to_str().unwrap());
         self.machines[node].sh(&commands);
         replace_in(&hooks.join("60-rsync"), "/var/lib/", &format!("{}-", hooks.display()));

@@ -2,8 +2,8 @@
 
 use std::time::SystemTime;
 
-use node::cluster::net::pki::{Authority, node_certificate};
-use node::cluster::net::tls::{CERTIFICATE_FILE, KEY_FILE, Tls};
+use cluster::net::pki::{Authority, node_certificate};
+use cluster::net::tls::{CERTIFICATE_FILE, KEY_FILE, Tls};
 
 use super::assert_serves;
 use crate::prelude::*;

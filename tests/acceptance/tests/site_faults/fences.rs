@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use harness::benchmark::TenFiles;
 use harness::machines::Machine;
 use harness::smb_client::Credentials;
+use programs::benchmark::TenFiles;
 use tempfile::TempDir;
 
 use crate::moved_addresses::started_by;

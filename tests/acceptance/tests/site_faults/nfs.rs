@@ -3,9 +3,9 @@
 
 use std::{env, sync::Arc};
 
-use harness::linux::{Guest, Kernel};
+use cluster::config::Profile;
 use harness::machines::Machine;
-use node::cluster::config::Profile;
+use programs::linux::{Guest, Kernel};
 
 use crate::data_safety::scene::{NEW, OLD, reading};
 use crate::prelude::*;

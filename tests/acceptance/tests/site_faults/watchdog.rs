@@ -3,9 +3,9 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
-use harness::benchmark::TenFiles;
-use harness::linux::{Guest, Kernel};
 use harness::machines::Machine;
+use programs::benchmark::TenFiles;
+use programs::linux::{Guest, Kernel};
 use tempfile::TempDir;
 
 use crate::prelude::*;
@@ -165,7 +165,7 @@ fn a_watchdog_resets_only_a_machine_without_a_lease_whose_writes_hang() {
             (harness::shipped("holdfast").unwrap_or(PROGRAM.into()), harness::shim().unwrap());
         let copied = [config.parent().unwrap().parent().unwrap(), cluster.site().dir(), dir.path()]
             .map(Path::to_owned);
-        let run_dir = node::config::Config::load(config).unwrap().samba.unwrap().run_dir;
+        let run_dir = daemon::config::Config::load(config).unwrap().samba.unwrap().run_dir;
         let script = format!(
             r#"hostname {host}; ip address add {address}/24 dev vec0; ip route replace 192.0.2.0/24 dev vec0 src {address}
                modprobe -d "$kernel" softdog; mkdir /mnt/host /mnt/outer /mnt/inner; mount -t hostfs none /mnt/host

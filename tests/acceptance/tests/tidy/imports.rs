@@ -168,7 +168,7 @@ fn wrong_imports(imports: &Imports, layers: &[&str]) -> Vec<String> {
 #[test]
 fn modules_import_each_other_in_one_direction() {
     let (files, mut wrong) = (files(&["rs"]), Vec::new());
-    for (member, _) in CRATES {
+    for &(member, _) in CRATES {
         let src = format!("{member}/src/");
         let modules =
             modules(files.iter().filter_map(|(path, text)| Some((path.strip_prefix(&src)?, &**text))));

@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
+use daemon::node_file::{Initial, NodeFile};
 use harness::cluster_fs::FsKind;
-use node::node_file::{Initial, NodeFile};
 use shim_protocol::mark::{ATTRIBUTE, Mark, mounted};
 
 use super::{configure_all, enter};

@@ -57,7 +57,7 @@ impl Cluster {
         let mut join = vec!["join"];
         join.extend((self.remote == Some(node)).then_some("--remote"));
         self.set_up(node, &join, created["token"].as_str().context("no token was printed")?).await?;
-        let id = node::config::Config::load(self.config_file(node))?.node.id;
+        let id = daemon::config::Config::load(self.config_file(node))?.node.id;
         ensure!(id == node_id(node), "{} has joined with the id {id}", node_name(node));
         Ok(())
     }

@@ -28,6 +28,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::{Pid, Uid, User},
 };
+use runner::wait;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 
@@ -254,7 +255,7 @@ impl SambaSite {
 }
 
 /// Whether a child of `smbd` is the process of a client. Samba's helpers have other names.
-pub(crate) fn serves_a_client(pid: i32) -> bool {
+pub fn serves_a_client(pid: i32) -> bool {
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     let is_main = nix::unistd::getpgid(Some(Pid::from_raw(pid))) == Ok(Pid::from_raw(pid));
     !is_main && (name.trim_end() == "smbd" || name.starts_with("smbd["))
@@ -502,7 +503,7 @@ impl Smbd {
     }
 
     /// Sends SIGKILL to each child that `is_victim` selects, without waiting for it to exit.
-    pub(crate) fn kill_children(&self, is_victim: impl Fn(i32) -> bool) {
+    pub fn kill_children(&self, is_victim: impl Fn(i32) -> bool) {
         for child in self.processes().into_iter().filter(|&pid| Some(pid) != self.pid() && is_victim(pid)) {
             // Ignore an error, because the child may have exited already.
             let _ = kill(Pid::from_raw(child), Signal::SIGKILL);

@@ -225,7 +225,7 @@ fn commands_of(root: &Path) -> Result<TempDir> {
     // Make each wrapper a symbolic link to the existing script `roots/enter`, instead of writing a new
     // script. If another thread forked while we were writing a script, the forked process would inherit the
     // file, still open for writing. Running the script could then fail with `ETXTBSY`.
-    let enter = Path::new(env!("CARGO_MANIFEST_DIR")).join("roots/enter");
+    let enter = Path::new(env!("CARGO_MANIFEST_DIR")).join("../roots/enter");
     for program in ROOT_PROGRAMS {
         if ["usr/sbin", "usr/bin", "usr/libexec/samba"]
             .iter()

@@ -289,7 +289,7 @@ impl ConnectionTask {
 
 /// Returns a codec that splits a TCP stream into SMB messages. Each message is preceded by a zero byte and a
 /// three-byte length (MS-SMB2 2.1).
-pub(crate) fn transport_codec() -> LengthDelimitedCodec {
+pub fn transport_codec() -> LengthDelimitedCodec {
     LengthDelimitedCodec::builder()
         .length_field_offset(1)
         .length_field_length(3)
@@ -316,12 +316,15 @@ mod tests {
             let (mut stream, _) = listener.accept().await.unwrap();
             stream.readable().await.unwrap();
             stream.write_all(answer).await.unwrap();
-            wait::until!(
+            runner::wait::until!(
                 stream.try_read(&mut [0; 1024]).is_ok_and(|len| len == 0),
                 "the close by the client"
             );
         });
-        Connection { request_timeout: timeout, ..Connection::open(server, wait::LIMIT).await.unwrap() }
+        Connection {
+            request_timeout: timeout,
+            ..Connection::open(server, runner::wait::LIMIT).await.unwrap()
+        }
     }
 
     #[tokio::test]
@@ -347,7 +350,7 @@ mod tests {
             (b"\0\0\0\x02hi", "packet header: 2 bytes are too few"),
         ];
         for (answer, expected) in cases {
-            let connection = connection_to_server_saying(answer, wait::LIMIT).await;
+            let connection = connection_to_server_saying(answer, runner::wait::LIMIT).await;
             let error = connection.call(wire::echo()).await.unwrap_err();
             assert!(matches!(error, SmbError::Disconnected { .. }), "{error}");
             assert!(error.to_string().contains(expected), "{error}");

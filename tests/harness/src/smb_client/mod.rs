@@ -42,7 +42,7 @@ mod wire;
 
 pub use client::{Client, Opened, Session, Tree};
 pub use connection::Breaks;
-pub(crate) use connection::transport_codec;
+pub use connection::transport_codec;
 pub use error::{NtStatus, SmbError};
 pub use operations::Visit;
 pub use types::{

@@ -2,7 +2,7 @@
 
 use stateright::{Model, Property};
 
-use crate::state::{Barrier, Faults, Log, NODES_MAX, Node, Nodes, Role, State, TERMS, Term};
+use super::state::{Barrier, Faults, Log, NODES_MAX, Node, Nodes, Role, State, TERMS, Term};
 use crate::voters::{Presence, Voters};
 
 /// A cluster for the model checker, and the bounds of the search.

@@ -3,8 +3,8 @@ use std::time::Instant;
 
 use stateright::{Checker, HasDiscoveries, Model, UniformChooser};
 
-use crate::cluster::{Cluster, Flaw};
-use crate::state::{Faults, State};
+use super::cluster::{Cluster, Flaw};
+use super::state::{Faults, State};
 
 /// How many states [`check_some`] tries.
 const RANDOM_STATES: usize = 1_000_000;

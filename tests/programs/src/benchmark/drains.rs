@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 
 use super::Server;
-use crate::{
+use harness::{
     cluster::ClusterOptions,
     smb_client::{CreateRequest, LockElement},
     workload::reclaim,
@@ -62,7 +62,8 @@ impl Server {
             self.node = self.cluster.next_file_server(first);
             // The leadership follows the work, so it is placed only now.
             self.cluster.lead(if leads { first } else { self.node }).await?;
-            wait::let_pass("the former leader's lease, which delays a second hand-over", LEASE_MAX).await;
+            runner::wait::let_pass("the former leader's lease, which delays a second hand-over", LEASE_MAX)
+                .await;
             self.cluster.wait_until_at_rest(first).await?;
         }
         let began_at = Instant::now();

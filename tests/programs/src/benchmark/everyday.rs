@@ -10,9 +10,9 @@ use std::{
 };
 
 use anyhow::Result;
+use cluster::config::Profile;
 use futures::{StreamExt, TryStreamExt, future::try_join_all, stream};
 use nix::unistd::syncfs;
-use node::cluster::config::Profile;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -20,10 +20,10 @@ use tokio::{
 
 use super::Server;
 use super::workload::{Worker, Workload, new_home, open_many};
-use crate::{
+use crate::linux::{Guest, MOUNT_OPTIONS, programs::Program};
+use harness::{
     cluster::{ClusterOptions, Disks},
     cluster_fs::FsKind,
-    linux::{Guest, MOUNT_OPTIONS, programs::Program},
     machines, net,
     preload::Preload,
     relay::{Callers, RelayNetwork},

@@ -9,11 +9,11 @@ use std::{
 use ::samba::ctdb::Connection;
 use anyhow::{Result, bail};
 use clap::ValueEnum;
-use node::cluster::config::Profile;
+use cluster::config::Profile;
 use tokio::{task, time};
 
 use super::Comparison;
-use crate::{
+use harness::{
     cluster::{Cluster, ClusterOptions},
     ctdb::Ctdbd,
     samba::SambaTools,
@@ -86,7 +86,7 @@ impl FailoverBenchmark {
         profile: Profile,
     ) -> Result<Self> {
         let mut options = comparison.cluster(program, comparison.tools(given)?);
-        options.fence_agent = options.clusterd && crate::machines::has_entered_network();
+        options.fence_agent = options.clusterd && harness::machines::has_entered_network();
         Self::with(comparison, options.with_profile(profile)).await
     }
 

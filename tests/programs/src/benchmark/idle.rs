@@ -3,9 +3,10 @@
 use std::{fs, process::Command, time::Duration};
 
 use anyhow::{Context, Result};
+use runner::wait;
 
 use super::{Server, wake_ups};
-use crate::{
+use harness::{
     cluster::ClusterOptions,
     process::{processor_time, stdout_of},
     smb_client::CreateRequest,

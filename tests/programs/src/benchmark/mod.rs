@@ -19,9 +19,9 @@ use std::{fs, io, os::unix::fs::PermissionsExt, path::PathBuf, time::Duration};
 
 use anyhow::Result;
 use clap::ValueEnum;
-use node::cluster::config::Profile;
+use cluster::config::Profile;
 
-use crate::{
+use harness::{
     cluster::{Cluster, ClusterOptions, Clustering, Disks, Site},
     process::processor_time,
     samba::{SHARE, SambaTools, SmbdOptions},

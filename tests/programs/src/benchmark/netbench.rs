@@ -5,7 +5,7 @@ use std::{collections::HashMap, fs};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::smb_client::{
+use harness::smb_client::{
     AccessMask, CreateDisposition, CreateOptions, CreateRequest, Lease, LockElement, Opened, Tree, Visit,
 };
 

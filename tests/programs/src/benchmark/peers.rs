@@ -13,8 +13,8 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+use cluster::config::Profile;
 use futures::future::try_join_all;
-use node::cluster::config::Profile;
 use tempfile::TempDir;
 use tonic::{
     Request,
@@ -24,7 +24,7 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use crate::{
+use harness::{
     cluster::{Cluster, ClusterOptions, Disks},
     net::free_endpoint,
     process::{ProcessGroup, processor_time},
@@ -122,7 +122,7 @@ impl Peers {
         for [_, clients] in &addresses {
             channels.push(Endpoint::from_shared(format!("http://{clients}"))?.connect_lazy());
         }
-        wait::try_until!(put(channels[0].clone(), b"first".to_vec()).await, "a leader of etcd")?;
+        runner::wait::try_until!(put(channels[0].clone(), b"first".to_vec()).await, "a leader of etcd")?;
         let holdfast = Cluster::start(ClusterOptions {
             disks,
             ..ClusterOptions::without_samba(program).with_profile(profile)

@@ -7,7 +7,7 @@ use futures::future::try_join_all;
 
 use super::workload::open_many;
 use super::{Pair, Server};
-use crate::{samba::SHARE, workload::reclaim};
+use harness::{samba::SHARE, workload::reclaim};
 
 impl Pair {
     /// Measures how long `clients` clients take to reclaim `handles` handles in all. The first result is for
@@ -43,7 +43,9 @@ impl Server {
         }
         let mut shares = Vec::new();
         for (client, ..) in &clients {
-            shares.push(wait::try_until!(self.cluster.connect(client, self.node).await, "a tree connect")?.1);
+            shares.push(
+                runner::wait::try_until!(self.cluster.connect(client, self.node).await, "a tree connect")?.1,
+            );
         }
         let began_at = Instant::now();
         let reclaim_all = clients.iter().zip(&shares).map(async |((.., opens), share)| {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use futures::future::try_join_all;
 
 use super::{Pair, Server};
-use crate::smb_client::{Client, CreateRequest, LockElement, Opened, SmbError};
+use harness::smb_client::{Client, CreateRequest, LockElement, Opened, SmbError};
 
 /// The operations that [`Pair::shared_file`] measures.
 pub const SHARED_FILE_WORK: [&str; 5] = [

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use tokio::time::sleep;
 
 use super::workload::{Worker, Workload, new_home, open_many};
-use crate::{
+use harness::{
     cluster::{Cluster, ClusterOptions},
     smb_client::{Client, Tree},
     workload::reclaim,
@@ -103,7 +103,7 @@ pub async fn soak(options: ClusterOptions, length: Duration) -> Result<Heap> {
         } else {
             cluster.kill(node)?
         }
-        (_, share) = wait::try_until!(cluster.connect(&client, next).await, "a tree connect")?;
+        (_, share) = runner::wait::try_until!(cluster.connect(&client, next).await, "a tree connect")?;
         for open in &mut opens {
             *open = reclaim(&share, open).await?;
         }

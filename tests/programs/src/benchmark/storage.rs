@@ -5,11 +5,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{
+use harness::{
     cluster::Cluster,
     smb_client::{Client, CreateRequest, Opened, Tree},
     workload::reclaim,
 };
+use runner::wait;
 
 /// A client that has written to ten files through durable handles.
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use derive_more::Display;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::netbench;
-use crate::smb_client::{CreateRequest, Lease, LeaseState, LockElement, Opened, Tree};
+use harness::smb_client::{CreateRequest, Lease, LeaseState, LockElement, Opened, Tree};
 
 /// The contents of a small file.
 const SMALL: [u8; 4096] = [1; _];

@@ -1,5 +1,5 @@
-//! See [`harness::program::bench`].
+//! See [`programs::cli::bench`].
 
 fn main() -> std::process::ExitCode {
-    harness::program::bench::main()
+    programs::cli::bench::main()
 }

@@ -1,5 +1,5 @@
-//! See [`harness::program::chaos`].
+//! See [`programs::cli::chaos`].
 
 fn main() -> std::process::ExitCode {
-    harness::program::chaos::main()
+    programs::cli::chaos::main()
 }

@@ -1,5 +1,5 @@
-//! See [`harness::program::conformance`].
+//! See [`programs::cli::conformance`].
 
 fn main() -> std::process::ExitCode {
-    harness::program::conformance::main()
+    programs::cli::conformance::main()
 }

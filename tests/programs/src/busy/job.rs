@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::smb_client::{
+use harness::smb_client::{
     AccessMask, ClientSystem, CreateDisposition, CreateOptions, CreateRequest, Durability, Lease, LeaseState,
     LockElement, ShareAccess, Visit,
 };

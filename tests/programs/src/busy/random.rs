@@ -20,10 +20,10 @@ use super::{
     job::Job,
     worker::{Seen, Worker, deviations, server},
 };
-use crate::{
+use crate::predictions::{Forecast, Score};
+use harness::{
     cluster::{Cluster, ClusterOptions},
     files::set_mode,
-    predictions::{Forecast, Score},
     slow_disk,
     smb_client::Client,
 };
@@ -110,7 +110,7 @@ pub async fn run(options: ClusterOptions, clients: usize, deaths: usize, evidenc
         for _ in 0..deaths {
             // Each client must have recovered from the last death.
             have_run.iter().for_each(|has_run| has_run.set(false));
-            wait::try_until!(have_run.iter().all(Cell::get), "a job of each client")?;
+            runner::wait::try_until!(have_run.iter().all(Cell::get), "a job of each client")?;
             sleep(Duration::from_millis(rand::random_range(0..1000))).await;
             forecasts.push(Forecast::take(&cluster, &[node]).await?);
             cluster.kill(node)?;
@@ -118,7 +118,7 @@ pub async fn run(options: ClusterOptions, clients: usize, deaths: usize, evidenc
             current.send_replace(server(&cluster, next));
             cluster
                 .wait_until("the death", next, |status| {
-                    status.nodes.iter().any(|it| it.node_id == crate::cluster::node_id(dead) && !it.up)
+                    status.nodes.iter().any(|it| it.node_id == harness::cluster::node_id(dead) && !it.up)
                 })
                 .await?;
             cluster.start_all().await?;

@@ -9,6 +9,7 @@ use std::{collections::BTreeMap, fs, path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result};
 use futures::{StreamExt, TryStreamExt, future::join_all, stream};
+use runner::wait;
 use tempfile::TempDir;
 use tokio::{
     sync::watch,
@@ -19,10 +20,10 @@ use super::{
     job::Job,
     worker::{Seen, Server, Worker, deviations, server},
 };
-use crate::{
+use crate::predictions::{Forecast, Score};
+use harness::{
     cluster::{Cluster, ClusterOptions},
     files::set_mode,
-    predictions::{Forecast, Score},
     preload::Preload,
     smb_client::{Client, Credentials},
 };
@@ -119,7 +120,7 @@ impl Sweep {
         }
         let smbd = options.smbd.clone().without_posix_locking();
         let plain =
-            ClusterOptions { clustering: crate::cluster::Clustering::Separate, smbd, ..options.clone() };
+            ClusterOptions { clustering: harness::cluster::Clustering::Separate, smbd, ..options.clone() };
         let mut plain = Stage::start(plain.unprotected().single()).await?;
         let mut undisturbed = BTreeMap::new();
         for job in Job::ALL {
@@ -194,7 +195,7 @@ impl Stage {
         let directory = tempfile::tempdir()?;
         set_mode(directory.path(), 0o755)?;
         let definitions = format!("#define DIRECTORY {:?}\n#define HANGS_AT {HANGS_AT}\n", directory.path());
-        let library = Preload::compile(&(definitions + include_str!("../preload/hang.c")))?;
+        let library = Preload::compile(&(definitions + include_str!("hang.c")))?;
         let cluster = Cluster::start(options.with_preload(&library)).await?;
         let reclaims_two = cluster.site().tools().reclaims_beside_other_opens();
         let server = watch::Sender::new(server(&cluster, 0));
@@ -302,7 +303,7 @@ impl Stage {
             Fault::Reconnect => {}
             Fault::Drain => cluster.drain(node).await?,
             Fault::Death | Fault::PowerCut => cluster.kill(node)?,
-            Fault::Crash => cluster.smbd(node).kill_children(crate::samba::serves_a_client),
+            Fault::Crash => cluster.smbd(node).kill_children(harness::samba::serves_a_client),
         }
         if fault == Fault::PowerCut {
             cluster.lose_page_cache()?;
@@ -321,7 +322,8 @@ impl Stage {
         }
         if !cluster.has_holdfast() {
             // Plain Samba refuses a reclaim until the old process has given the handle up.
-            let is_alone = || !cluster.smbd(node).processes().into_iter().any(crate::samba::serves_a_client);
+            let is_alone =
+                || !cluster.smbd(node).processes().into_iter().any(harness::samba::serves_a_client);
             wait::try_until!(is_alone(), "the end of the old processes")?;
         }
         each(workers, async |_, worker| {

@@ -10,14 +10,15 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+use runner::wait;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::job::{FILES, Handle, Job, RANGES, Step, Use};
-use crate::{
+use crate::predictions::Fate;
+use harness::{
     cluster::Cluster,
     files::set_mode,
-    predictions::Fate,
     samba::SambaSite,
     smb_client::{
         AccessMask, Break, Client, CreateDisposition, CreateOptions, CreateRequest, LockElement,

@@ -12,7 +12,7 @@ use super::{
     shared_state::{Connected, Interrupted, SharedState, answer},
     storage::Changes,
 };
-use crate::smb_client::Opened;
+use harness::smb_client::Opened;
 
 /// Counts the *visits* to a file. A visit is a request that conflicts with an open that another client holds
 /// on that file.

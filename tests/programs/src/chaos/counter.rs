@@ -17,7 +17,7 @@ use nix::{
     errno::Errno,
     fcntl::{FcntlArg, fcntl},
 };
-use node::support::os::run_blocking;
+use support::os::run_blocking;
 use tokio::time;
 
 use super::{
@@ -25,7 +25,7 @@ use super::{
     oracle::ViolationKind,
     shared_state::{Connected, Interrupted, Known, Phase, ReconnectingClient, SharedState, answer},
 };
-use crate::smb_client::{CreateRequest, LockElement, NtStatus, Opened, SmbError};
+use harness::smb_client::{CreateRequest, LockElement, NtStatus, Opened, SmbError};
 
 /// The length of the counter, and of the locked range.
 const LEN: u32 = u64::BITS / 8;

@@ -14,7 +14,7 @@ use tokio::time;
 use super::{
     Chaos, Fault, LOOK_INTERVAL, Round, ViolationKind, excuse::InjectedFault, failed, has_come_back,
 };
-use crate::{cluster::Cluster, storage::Storage};
+use harness::{cluster::Cluster, storage::Storage};
 
 /// How long the cluster may take to notice a fault.
 const NOTICED_WITHIN: Duration = Duration::from_secs(10);

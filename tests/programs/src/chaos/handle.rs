@@ -13,7 +13,7 @@ use super::{
     storage::{Changes, Unsynced},
 };
 use crate::predictions::Fate;
-use crate::smb_client::{
+use harness::smb_client::{
     AccessMask, Break, CreateAction, CreateOptions, CreateRequest, Lease, LeaseState, LockElement, NtStatus,
     Opened, OplockLevel,
 };
@@ -402,7 +402,7 @@ impl Handle {
         Ok(())
     }
 
-    async fn read(&self) -> Result<Vec<u8>, crate::smb_client::SmbError> {
+    async fn read(&self) -> Result<Vec<u8>, harness::smb_client::SmbError> {
         match self.open.read(0, READ_LEN).await {
             Err(err) if err.status() == Some(NtStatus::END_OF_FILE) => Ok(Vec::new()),
             result => result,

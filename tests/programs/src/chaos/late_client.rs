@@ -24,7 +24,7 @@ use super::{
     shared_state::{Connected, Interrupted, Known, Phase, ReconnectingClient, SharedState, answer},
     storage::{Changes, Unsynced},
 };
-use crate::{
+use harness::{
     samba::DurabilityMode,
     smb_client::{CreateRequest, Opened},
 };

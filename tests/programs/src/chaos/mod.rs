@@ -67,10 +67,10 @@ use self::{
     storage::Storage,
     worker::Worker,
 };
-use crate::{
+use crate::predictions::Forecast;
+use harness::{
     cluster::{Cluster, ClusterOptions, Clustering, Release, node_id},
     cluster_fs::FsKind,
-    predictions::Forecast,
     samba::{DurabilityMode, SHARE},
     smb_client::{Client, CreateRequest, Session},
     volume::FileSystem,
@@ -198,7 +198,7 @@ struct Chaos {
     clients: Vec<JoinHandle<()>>,
     /// The small file systems that [`Fault::FullRun`] fills. They are unmounted before the cluster's
     /// directories are removed.
-    run_dirs: Vec<crate::storage::Storage>,
+    run_dirs: Vec<harness::storage::Storage>,
     cluster: Cluster,
     shared: Arc<SharedState>,
     /// The names of the shares.
@@ -861,7 +861,10 @@ impl Chaos {
         if round.fault == Fault::Sidecar {
             // The waiting `smbd` ends when its sidecar learns that it was declared down.
             self.cluster.start_sidecar(victims[0])?;
-            wait::try_until!(self.cluster.smbd_mut(victims[0]).has_ended(), "the end of the waiting smbd")?;
+            runner::wait::try_until!(
+                self.cluster.smbd_mut(victims[0]).has_ended(),
+                "the end of the waiting smbd"
+            )?;
             self.shared.set_suspects(&[]);
         }
         if round.fault.is_of_storage() {

@@ -22,8 +22,8 @@ use super::{
     schedule::Fault,
     storage::Changes,
 };
-use crate::{
-    predictions::{Fate, Forecast, Score},
+use crate::predictions::{Fate, Forecast, Score};
+use harness::{
     samba::DurabilityMode,
     smb_client::{NtStatus, SmbError},
 };

@@ -10,10 +10,8 @@ use super::{
     excuse::Excuse,
     oracle::{Account, Violation, ViolationKind},
 };
-use crate::{
-    quantiles::{quantiles, quantiles_json},
-    samba::DurabilityMode,
-};
+use crate::quantiles::{quantiles, quantiles_json};
+use harness::samba::DurabilityMode;
 
 /// The results of a chaos run.
 #[derive(Clone, Debug)]

@@ -24,7 +24,7 @@ use super::{
     shared_state::{Connected, Interrupted, Known, Phase, ReconnectingClient, SharedState, answer},
     storage::{Changes, Unsynced},
 };
-use crate::smb_client::{
+use harness::smb_client::{
     Break, Breaks, CreateRequest, Lease, LeaseState, NtStatus, OplockLevel, ShareAccess,
 };
 

@@ -10,7 +10,7 @@ use super::{
     oracle::ViolationKind,
     shared_state::{Connected, Interrupted, Known, Phase, ReconnectingClient, SharedState, answer},
 };
-use crate::smb_client::CreateRequest;
+use harness::smb_client::CreateRequest;
 
 /// The timeout of the handles. It is short, so that a wrong deletion happens while the run lasts.
 const HANDLE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -8,7 +8,7 @@ use std::{ops::Range, time::Duration};
 use clap::ValueEnum;
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
-use crate::cluster_fs::FsKind;
+use harness::cluster_fs::FsKind;
 
 /// A fault: what fails, and how.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, derive_more::Display)]

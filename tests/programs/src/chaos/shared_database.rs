@@ -16,7 +16,9 @@ use super::{
     oracle::ViolationKind,
     shared_state::{Phase, SharedState, share_at},
 };
-use crate::smb_client::{Client, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened, SmbError};
+use harness::smb_client::{
+    Client, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened, SmbError,
+};
 
 /// The share for this module's clients. They need a separate share because, unlike the other clients, they do
 /// not move to a single node before a power cut.
@@ -82,7 +84,7 @@ impl Database {
     async fn work(
         &self,
         node: usize,
-        tree: &crate::smb_client::Tree,
+        tree: &harness::smb_client::Tree,
         shared: &SharedState,
     ) -> Result<(), SmbError> {
         let next = (node + 1) % self.leases.len();

@@ -8,8 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use node::support::os::run_blocking;
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
+use support::os::run_blocking;
 use tokio::{
     sync::{RwLock, watch},
     time,
@@ -21,7 +21,7 @@ use super::{
     oracle::{Oracle, ViolationKind},
     storage::Storage,
 };
-use crate::{
+use harness::{
     cluster::{Cluster, Clustering},
     machines::Machine,
     smb_client::{Client, CreateRequest, Credentials, Session, SmbError, Tree},
@@ -377,7 +377,7 @@ impl ReconnectingClient {
         let session = time::timeout(LOG_IN_TIMEOUT, self.client.reconnect(address, self.previous_session))
             .await
             .map_err(|_| format!("no session within {LOG_IN_TIMEOUT:?}"))?
-            .map_err(|err| node::telemetry::chain(&err).to_string())?;
+            .map_err(|err| daemon::telemetry::chain(&err).to_string())?;
         let node = match shared.nodes.iter().position(|fixed| *fixed == address) {
             Some(node) => node,
             None => shared.node_of(&session).await.ok_or("the connection is lost")?,

@@ -24,7 +24,7 @@ use super::{
     shared_state::{Connected, Interrupted, Known, Phase, ReconnectingClient, SharedState, answer},
     storage::{Changes, Unsynced},
 };
-use crate::smb_client::{Break, Breaks, CreateRequest, LeaseState};
+use harness::smb_client::{Break, Breaks, CreateRequest, LeaseState};
 
 /// How long the reader may delay its reclaim, in milliseconds. The delay lets the writer reach the file
 /// first.

@@ -16,7 +16,7 @@ use std::{
 };
 
 use super::excuse::{Excuse, InjectedFault};
-use crate::samba::DurabilityMode;
+use harness::samba::DurabilityMode;
 
 /// The longest time for which an open in a relaxed share may have unsynced changes, counted from its last
 /// change. The background sync starts after about a second. The remaining time allows a busy machine to

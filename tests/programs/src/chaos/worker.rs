@@ -23,7 +23,7 @@ use super::{
         APPLICATIONS, Connected, Interrupted, Known, Phase, ReconnectingClient, SharedState, answer,
     },
 };
-use crate::smb_client::{Break, CreateRequest, NtStatus, ShareAccess};
+use harness::smb_client::{Break, CreateRequest, NtStatus, ShareAccess};
 
 /// How many reclaims one application has in flight at a time.
 const PIPELINED: usize = 4;

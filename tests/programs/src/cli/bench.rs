@@ -36,8 +36,8 @@ use std::{
 };
 
 use clap::{Parser, ValueEnum};
+use cluster::config::Profile;
 use futures::future::try_join_all;
-use node::cluster::config::Profile;
 use serde_json::{Value, json};
 
 use crate::{
@@ -45,11 +45,13 @@ use crate::{
         Commits, Comparison, Cost, Drains, EverydayBenchmark, FailoverBenchmark, Fault, IdleDay, Pair, Peers,
         SHARED_FILE_WORK, TenFiles, WORKERS, Workload,
     },
-    cluster::{Cluster, ClusterOptions, Disks},
-    cluster_fs::FsKind,
-    failover_demo::FailoverDemo,
     linux::{Guest, Kernel, programs::Program},
     quantiles::{quantiles, quantiles_json},
+};
+use demo::FailoverDemo;
+use harness::{
+    cluster::{Cluster, ClusterOptions, Disks},
+    cluster_fs::FsKind,
     samba::SambaTools,
     smb_client::{CreateRequest, LockElement, SmbError, Tree},
 };
@@ -223,7 +225,7 @@ async fn measure(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
                     Ok(lost_here) => all_is_well &= lost_here == 0,
                     // A comparison that fails does not stop the remaining ones.
                     Err(error) => {
-                        let error = node::telemetry::chain(error.as_ref()).to_string();
+                        let error = daemon::telemetry::chain(error.as_ref()).to_string();
                         println!("{comparison} was aborted: {error}\n");
                         figures["broken_off"] = json!(error);
                         all_is_well = false;

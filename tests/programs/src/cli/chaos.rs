@@ -8,18 +8,20 @@ use std::{error::Error, fs, path::PathBuf, process::ExitCode, time::Duration};
 use clap::Parser;
 use serde_json::{Value, json};
 
+use super::ClusterArguments;
 use crate::{
     busy,
     chaos::{self, Fault, Options},
-    cluster::{ClusterOptions, Release, Site},
     linux::{
         self, Kernel,
         programs::{self, Program},
     },
-    machines::{self, Machine},
     many_clients,
     many_opens::{ManyOpens, Step},
-    program::ClusterArguments,
+};
+use harness::{
+    cluster::{ClusterOptions, Release, Site},
+    machines::{self, Machine},
     samba::DurabilityMode,
 };
 

@@ -8,9 +8,9 @@ use std::{error::Error, fs, path::PathBuf, process::ExitCode, time::Instant};
 use clap::{Parser, ValueEnum};
 use wildmatch::WildMatch;
 
+use super::ClusterArguments;
 use crate::{
     conformance::{self, Options, RECLAIM_TESTS, SUITES},
-    program::ClusterArguments,
     proxy::Mode,
     smbtorture,
 };

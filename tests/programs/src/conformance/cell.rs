@@ -123,7 +123,7 @@ pub(super) async fn run(test: String, column: Column, options: &Options) -> Cell
     };
     match time::timeout(CELL_TIMEOUT, try_run(&mut cell, options)).await {
         Ok(Ok(())) => {}
-        Ok(Err(err)) => cell.break_off(node::telemetry::chain(err.as_ref()).to_string()),
+        Ok(Err(err)) => cell.break_off(daemon::telemetry::chain(err.as_ref()).to_string()),
         Err(_) => cell.break_off(format!("servers and test together did not end within {CELL_TIMEOUT:?}")),
     }
     cell

@@ -12,7 +12,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::smb_client::{Client, CreateRequest, Credentials, Opened, SmbError};
+use harness::smb_client::{Client, CreateRequest, Credentials, Opened, SmbError};
 
 /// Pause between two requests.
 const PAUSE: Duration = Duration::from_millis(10);

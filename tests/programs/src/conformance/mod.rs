@@ -31,7 +31,8 @@ pub use self::{
     report::{document, in_short, table},
     suite::{INTRUDER_TESTS, RECLAIM_TESTS, SUITES, TAKEOVER_TESTS},
 };
-use crate::{cluster::ClusterOptions, proxy::Mode, samba::SambaTools};
+use crate::proxy::Mode;
+use harness::{cluster::ClusterOptions, samba::SambaTools};
 
 /// The parameters of a run.
 #[derive(Clone, Debug)]

@@ -13,10 +13,8 @@ use tokio::{
 };
 
 use super::Options;
-use crate::{
-    cluster::{Cluster, ClusterOptions, Clustering, node_id},
-    proxy::{Fault, FaultError, InjectFault},
-};
+use crate::proxy::{Fault, FaultError, InjectFault};
+use harness::cluster::{Cluster, ClusterOptions, Clustering, node_id};
 
 /// The servers behind the proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

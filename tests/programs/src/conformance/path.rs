@@ -2,10 +2,8 @@
 
 use std::fmt;
 
-use crate::{
-    proxy::{Event, Fault, Mode},
-    smb_client::NtStatus,
-};
+use crate::proxy::{Event, Fault, Mode};
+use harness::smb_client::NtStatus;
 
 /// The events that the proxy logged during one test. They show to which nodes the client was connected.
 #[derive(Clone, Debug, Default)]

@@ -5,7 +5,8 @@ use super::{
     nodes::Servers,
     suite::{DELETE_ON_CLOSE_TEST, INTRUDER_TESTS, RECLAIM_TESTS, TAKEOVER_TESTS},
 };
-use crate::{cluster::Clustering, proxy::Mode, smb_client::NtStatus};
+use crate::proxy::Mode;
+use harness::{cluster::Clustering, smb_client::NtStatus};
 
 /// The status with which a node refuses a tree connect while another node serves the share.
 const SERVED_ELSEWHERE: NtStatus = NtStatus::SHARE_UNAVAILABLE;

@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use super::wire::{self, Exchange};
-use crate::{
+use harness::{
     files::append_to,
     process::{ProcessGroup, last_lines, stdout_of},
     samba::SHARE,
@@ -98,7 +98,7 @@ impl Guest {
         linux.args(["con=null", "con0=null,fd:1", "ssl=null"]);
         linux.args([
             "vec0:transport=tap,ifname=guest,depth=128,gro=1".to_owned(),
-            format!("init={}/linux/init", env!("CARGO_MANIFEST_DIR")),
+            format!("init={}/../linux/init", env!("CARGO_MANIFEST_DIR")),
             format!("uml_dir={}", dir.path().display()),
             format!("kernel={}", kernel_dir.display()),
             format!("address={ADDRESS}"),
@@ -106,7 +106,7 @@ impl Guest {
         linux.stdout(append_to(&console)?).stderr(append_to(&console)?);
         let mut linux = ProcessGroup::spawn(linux)?;
         let is_up = async || TcpStream::connect((ADDRESS, AGENT_PORT)).await.is_ok();
-        let booted = wait::try_until!(!linux.is_running() || is_up().await, "the guest");
+        let booted = runner::wait::try_until!(!linux.is_running() || is_up().await, "the guest");
         ensure!(
             booted.is_ok() && linux.is_running(),
             "the guest has not booted:\n{}",

@@ -18,7 +18,7 @@ pub use super::report::Report;
 use super::report::{FailedStep, Outcome};
 use super::wire::Exchange;
 use super::{Fault, Guest, Kernel, Mount, Process, Service};
-use crate::{cluster::ClusterOptions, samba::SHARE};
+use harness::{cluster::ClusterOptions, samba::SHARE};
 
 /// How long a program pauses after a successful step. After a failed step, it pauses for `PAUSE_AFTER_ERROR`.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -50,7 +50,7 @@ pub struct Options {
 }
 
 /// Runs the programs while injecting the faults. The thread must have [entered a
-/// network](crate::machines::enter_network).
+/// network](harness::machines::enter_network).
 pub async fn run(options: Options) -> Result<Report> {
     let mut service = Service::start(options.cluster.clone()).await?;
     let mut guest = Guest::boot(options.kernel).await?;

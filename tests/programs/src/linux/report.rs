@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::program::Program;
 use super::wire::{Exchange, seconds};
-use crate::smb_client::NtStatus;
+use harness::smb_client::NtStatus;
 
 /// The cause of a failed step, as seen in the packet capture. `docs/operating/clients.md` explains each
 /// cause. If several causes apply, the one that is declared first is reported.

@@ -5,9 +5,10 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::Result;
 use derive_more::Display;
+use runner::wait;
 
 use super::{Guest, Mount};
-use crate::{
+use harness::{
     cluster::{Cluster, ClusterOptions, Clustering},
     machines::Machine,
     samba::SHARE,
@@ -32,7 +33,7 @@ pub enum Fault {
 }
 
 /// A cluster that clients reach through one public IP address. The thread that starts it must first have
-/// called [`enter_network`](crate::machines::enter_network).
+/// called [`enter_network`](harness::machines::enter_network).
 #[derive(Debug)]
 pub struct Service {
     /// The file servers.

@@ -14,7 +14,7 @@ use std::{
 
 use memchr::memmem;
 
-use crate::{samba::SMB_PORT, smb_client::NtStatus};
+use harness::{samba::SMB_PORT, smb_client::NtStatus};
 
 /// The bytes with which every SMB2 header begins: the fields `ProtocolId` and `StructureSize` (MS-SMB2
 /// 2.2.1).

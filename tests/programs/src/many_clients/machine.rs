@@ -9,7 +9,7 @@ use futures::FutureExt;
 use tokio::time;
 
 use super::Reconnect;
-use crate::{
+use harness::{
     smb_client::{Client, Session, SmbError, Tree},
     workload::{GrantedOpen, PlannedOpen},
 };
@@ -102,7 +102,7 @@ impl Machine {
         killed_at: Instant,
         reconnect: &mut Reconnect,
     ) -> Result<(), String> {
-        let reason = |err: SmbError| node::telemetry::chain(&err).to_string();
+        let reason = |err: SmbError| daemon::telemetry::chain(&err).to_string();
         let session = self.client.reconnect(server, self.session.id()).await.map_err(reason)?;
         self.session = session;
         reconnect.logged_in.get_or_insert(killed_at.elapsed());

@@ -34,7 +34,7 @@ use tokio::{
 pub use report::{NodeDeath, Reconnect, Report};
 
 use self::machine::Machine;
-use crate::{
+use harness::{
     cluster::{Cluster, ClusterOptions, node_id},
     preload::Preload,
     process::processor_time,
@@ -114,7 +114,7 @@ pub async fn run(mut options: Options) -> Result<Report> {
             // Wait until the clients' `smbd` processes have exited. Count only processes that existed before
             // the disconnects, because the first disconnect makes Samba start a new process, the scavenger.
             let left = || cluster.smbd(home).processes().iter().filter(|pid| before.contains(pid)).count();
-            wait::until!(left() <= others, "the exit of smbd's children");
+            runner::wait::until!(left() <= others, "the exit of smbd's children");
         }
         let killed_at = Instant::now();
         let killed_unix = UNIX_EPOCH.elapsed()?;

@@ -5,10 +5,8 @@ use std::{fmt, time::Duration};
 use serde_json::{Value, json};
 
 use super::Options;
-use crate::{
-    quantiles::{quantiles, quantiles_json},
-    workload::ReclaimError,
-};
+use crate::quantiles::{quantiles, quantiles_json};
+use harness::workload::ReclaimError;
 
 /// The result of one client's attempt to reconnect. All times are counted from the moment at which the
 /// client's node was killed.

@@ -39,7 +39,7 @@ use tokio::{
 };
 
 use self::responses::Responses;
-use crate::{net, smb_client::NtStatus};
+use harness::{net, smb_client::NtStatus};
 
 /// How long the proxy waits for a node to accept a connection before it tries the next node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -333,7 +333,7 @@ impl Router {
 
     async fn inject(&mut self, backend: usize, fault: Fault) {
         if let Err(err) = (self.inject_fault)(backend, fault).await {
-            let problem = node::telemetry::chain(err.as_ref()).to_string();
+            let problem = daemon::telemetry::chain(err.as_ref()).to_string();
             self.broken = true;
             self.log.note(Event::HarmFailed { backend, problem });
             return;
@@ -514,7 +514,7 @@ mod tests {
                     task.abort();
                     // Wait until connections are really refused. The listening socket can outlive the aborted
                     // task for a moment, if another test has just forked a process that inherited it.
-                    wait::until!(TcpStream::connect(address).await.is_err(), "a refused connection");
+                    runner::wait::until!(TcpStream::connect(address).await.is_err(), "a refused connection");
                 }
                 Ok(())
             })
@@ -623,7 +623,7 @@ mod tests {
         let inject_fault: InjectFault = Box::new(move |_, _| {
             let dies = Arc::clone(&dies);
             Box::pin(async move {
-                wait::let_pass("a slow kill", Duration::from_millis(50)).await;
+                runner::wait::let_pass("a slow kill", Duration::from_millis(50)).await;
                 dies.store(true, Ordering::Relaxed);
                 Ok(())
             })

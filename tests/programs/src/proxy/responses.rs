@@ -6,7 +6,7 @@ use tokio_util::{
     codec::{Decoder, LengthDelimitedCodec},
 };
 
-use crate::smb_client::{NtStatus, transport_codec};
+use harness::smb_client::{NtStatus, transport_codec};
 
 /// The first bytes of an unencrypted message.
 const PROTOCOL_ID: [u8; 4] = *b"\xFESMB";

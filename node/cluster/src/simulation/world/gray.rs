@@ -11,11 +11,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use health::{Evidence, Verdict};
 use proto::pb::ops::v1::{NodeReport, NodeStatus};
 use rand::RngExt;
 use rand::seq::IteratorRandom;
 use statedb::{NodeId, NodeState, Owner};
-use verdict::{Evidence, Verdict};
 
 use super::faults::Fault;
 use super::{Node, Summary, UNDISTURBED_MS, World};

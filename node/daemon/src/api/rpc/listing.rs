@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::raft::RaftNode;
+use health::prediction::Servers;
 use prost::Message;
 use proto::pb::ops::v1 as pb;
 use proto::pb::smb::v1 as smb;
@@ -18,7 +19,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 use tonic::Status;
 use tracing::debug;
-use verdict::prediction::Servers;
 
 /// The maximum number of opens in one message. A typical open is 400 bytes long. Reading this many opens
 /// blocks the state machine for less than a millisecond.

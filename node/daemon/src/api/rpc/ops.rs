@@ -13,6 +13,8 @@ use cluster::net::access::Caller;
 use cluster::net::audit::Changed;
 use cluster::raft::{ProposeError, REPORT_ON_OPENS_TIMEOUT, RaftNode};
 use cluster::settings::Values;
+use health::drain::{Checks, Losses};
+use health::prediction::is_lost_in_drain;
 use proto::pb::events::v1 as events;
 use proto::pb::ops::v1 as pb;
 use proto::pb::ops::v1::change_nodes_request::Change;
@@ -29,8 +31,6 @@ use support::os::{self, unix_ms};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
-use verdict::drain::{Checks, Losses};
-use verdict::prediction::is_lost_in_drain;
 
 use super::REQUEST_LEN_MAX;
 use super::listing::{Listings, Predictor, READ_TIMEOUT, without_image};
@@ -407,7 +407,7 @@ impl Ops for OpsService {
             return Ok(Response::new(response));
         }
         let pb::MoveShareRequest { share, node_id, force, overwrite, .. } = &request;
-        let kind = verdict::name_of(&request.kind().as_str_name()["JOB_".len()..]);
+        let kind = health::name_of(&request.kind().as_str_name()["JOB_".len()..]);
         Ok(audited(
             response,
             format!("share={share:?} node_id={node_id} job={kind} force={force} overwrite={overwrite}"),

@@ -23,6 +23,7 @@ use proto::pb::handles::v1::handle_request::Request as Wanted;
 use proto::pb::handles::v1::handle_response::Result as Said;
 use proto::pb::handles::v1::handle_service_client::HandleServiceClient;
 use proto::pb::smb::v1 as smb;
+use runner::wait;
 use statedb::fixtures::description;
 use statedb::{
     Arbiter, ByteRangeLock, ClusterVersion, Command, Incarnation, Instance, Limits, NodeId, Open,

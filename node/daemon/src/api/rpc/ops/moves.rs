@@ -3,6 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use health::prediction::is_lost_in_drain;
+use health::{Verdict, ago};
 use proto::pb::ops::v1 as pb;
 use proto::pb::smb::v1::JobKind as PbKind;
 use statedb::{
@@ -12,8 +14,6 @@ use steering::public_addresses::config::{key, leading_to};
 use support::health_warning::Topic;
 use support::os;
 use tonic::Status;
-use verdict::prediction::is_lost_in_drain;
-use verdict::{Verdict, ago};
 
 use super::{ENDANGERED_MAX, OpsService};
 
