@@ -88,7 +88,7 @@ pub fn disconnected(oplock: Oplock, durability: Durability) -> Open {
         ..description(ID.0)
     };
     let state = OpenState::Disconnected { keeper: None, durable_open_scavenger_timeout: DEADLINE };
-    Open { description, arbiter: Arbiter::SmbServer, state, opened_at: Timestamp(0) }
+    Open { description, arbiter: Arbiter::SmbServer, state, opened_at: Timestamp(0), is_reserving: false }
 }
 
 /// Like `disconnected`, but the open's client is connected.

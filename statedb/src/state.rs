@@ -258,6 +258,7 @@ impl State {
             Command::MissExaminations { node, except } => Ok(self.miss_examinations(*node, except)),
             Command::DoubtOpen { open } => Ok(self.doubt_open(*open)),
             Command::ExpireOpens => Ok(self.expire_opens()),
+            Command::EndReservations { opens } => Ok(self.end_reservations(opens)),
             Command::OrphanOpens { opens } => Ok(self.orphan_opens(opens)),
             Command::ChangeSettings(change) => self.change_settings(change),
             Command::CloseOpen { open } => self.close_by_operator(*open),

@@ -151,7 +151,13 @@ fn only_the_same_handle_with_the_same_locks_counts_as_reclaimed() {
         description.path = format!("dir/{PREFIX}7a/{kind}/file").into();
         let state = OpenState::Connected { owner: fixtures::OWNER };
         (
-            Open { description, arbiter: Arbiter::SmbServer, state, opened_at: Timestamp(0) },
+            Open {
+                description,
+                arbiter: Arbiter::SmbServer,
+                state,
+                opened_at: Timestamp(0),
+                is_reserving: false,
+            },
             Survival::Survives,
         )
     };

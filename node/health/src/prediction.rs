@@ -157,7 +157,13 @@ mod tests {
             let mut description = description(7);
             change(&mut description);
             let state = OpenState::Connected { owner: OWNER };
-            Open { description, arbiter: Arbiter::SmbServer, state, opened_at: Timestamp(0) }
+            Open {
+                description,
+                arbiter: Arbiter::SmbServer,
+                state,
+                opened_at: Timestamp(0),
+                is_reserving: false,
+            }
         };
         let cache = |open: &mut OpenDescription, state| open.oplock = statedb::fixtures::lease(1, state);
         let read_handle = LeaseState::READ | LeaseState::HANDLE;

@@ -36,6 +36,7 @@ oneofs! {
         message:
             RegisterNode = pb::RegisterNode { instance, arbiter; node = node_id }
             NodeDown = pb::NodeDown { incarnation, silence; node = node_id }
+            EndReservations = pb::EndReservations { ; opens = durable_file_ids }
             OrphanOpens = pb::OrphanOpens { ; opens = durable_file_ids }
             MoveAddress = pb::MoveAddress { address, from, to }
             FromSmbServer = pb::FromSmbServer { origin, request }

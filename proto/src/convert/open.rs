@@ -36,7 +36,7 @@ messages! {
     AppInstanceVersion = pb::AppInstanceVersion { high, low }
     ByteRangeLock = pb::ByteRangeLock { offset, length, exclusive }
     Lease = pb::Lease { key, state, epoch, version }
-    Open = pb::Open { description, state, arbiter; opened_at = opened_at_ms }
+    Open = pb::Open { description, state, arbiter, is_reserving; opened_at = opened_at_ms }
     OpenDescription = pb::OpenDescription {
         durable_file_id, create_guid, client_guid, durable_owner, share, path, file, granted_access,
         share_access, create_options, create_action, oplock, oplock_state, durability, byte_range_locks,

@@ -73,6 +73,7 @@ pub fn requests() -> Vec<Request> {
         Request::Crash { pid: 4711 },
         Request::ReclaimWaits,
         Request::Negotiate,
+        Request::LinuxIsHere { client_guid: [3; 16] },
         Request::AwaitWrites { file: [7; 24] },
         Request::UsesStorage {
             share: b"data".to_vec(),
@@ -147,7 +148,7 @@ fn before_a_create() -> [Request; 9] {
         Request::InDoubt { open: 7 },
         Request::Deleting { file: [7; 24] },
         Request::Deleted { file: [7; 24], result: Deleted::Failed, status: 0xC000_0022 },
-        Request::Contending { file: [7; 24], access: 1, share_access: 7, client_guid: [3; 16] },
+        Request::Contending { file: [7; 24], access: 1, client_guid: [3; 16] },
         Request::Creating(crate::Create {
             name: 1,
             client_guid: [2; 16],

@@ -374,6 +374,11 @@ pub enum Request {
     /// Asks whether `smbd` may answer a NEGOTIATE, while a fence is pending. Any reply but
     /// [`Reply::Proceed`] resets the connection.
     Negotiate,
+    /// Reports that Linux has entered a share. It now reclaims each handle that it still wants.
+    LinuxIsHere {
+        /// The client.
+        client_guid: [u8; 16],
+    },
     /// Reports that `smbd` has refused a CREATE, possibly because the record in `leases.tdb` has an outdated
     /// name for the file. The process holds no chain lock when it sends this request. The reply
     /// [`Reply::Retry`] means that the sidecar has updated the name.
@@ -404,10 +409,8 @@ pub enum Request {
     Contending {
         /// The key of the file in `locking.tdb`.
         file: [u8; 24],
-        /// The desired access, without generic rights. MAXIMUM_ALLOWED comes with FILE_READ_DATA.
+        /// The desired access, without generic rights.
         access: u32,
-        /// The access that the CREATE allows others.
-        share_access: u32,
         /// The client that has sent the CREATE.
         client_guid: [u8; 16],
     },
@@ -787,7 +790,7 @@ messages!(Request {
     0x20 => Unreported { database, key },
     0x21 => Mirror { database, key, stored },
     0x22 => Locked { open, released, taken, sequences },
-    0x23 => Contending { file, access, share_access, client_guid },
+    0x23 => Contending { file, access, client_guid },
     0x24 => Creating(create),
     0x25 => NotCreating { name },
     0x26 => Crash { pid },
@@ -803,6 +806,7 @@ messages!(Request {
     0x6B => CheckMark { share, inode, found, replaced, errno, is_rehearsal },
     0x6E => ReclaimWaits,
     0x7A => Negotiate,
+    0x34 => LinuxIsHere { client_guid },
     0x73 => Examined { found },
     0x74 => InDoubt { open },
 });

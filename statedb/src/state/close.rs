@@ -127,7 +127,11 @@ impl State {
             (None, Some(from)) => Some(TransitionKind::Disconnected { from }),
             (None, None) => None,
         };
+        let reserves = dead.is_some() && self.would_reserve(open);
         self.transitions.extend(moved.map(|kind| Transition::of(open, kind)));
+        if reserves {
+            self.set_reserving(id, true);
+        }
         self.set_open_state(id, OpenState::Disconnected { keeper, durable_open_scavenger_timeout: until });
         Some(until)
     }

@@ -108,6 +108,12 @@ pub enum Command {
     /// Replaces the list of public addresses. Has no effect unless the new list's `revision` is the one that
     /// follows the current revision.
     SetAddressList(AddressList),
+    /// Ends the [reservations](super::Open::is_reserving) of opens whose clients are back, and have had the
+    /// time to reclaim them.
+    EndReservations {
+        /// The opens.
+        opens: Vec<DurableFileId>,
+    },
     /// Changes where a share may be served, or advances a job that does.
     ChangePlacement(Box<PlacementChange>),
     /// Changes the membership or the contents of Samba's cluster databases.
@@ -472,6 +478,7 @@ impl fmt::Display for Command {
             Self::StopNode { node } => write!(f, "stop-node {node}"),
             Self::StartNode { node } => write!(f, "start-node {node}"),
             Self::ReportHook(report) => write!(f, "report-hook {report}"),
+            Self::EndReservations { opens } => write!(f, "end-reservations opens={}", opens.len()),
             Self::SetAddressList(list) => write!(f, "set-address-list revision={}", list.revision),
             Self::MoveAddress { address, from, to } => {
                 let name = |owner: &Option<Owner>| owner.map_or("-".to_owned(), |owner| owner.to_string());

@@ -4,12 +4,14 @@
 //! load balancer, a Kubernetes Service or DFS, no address moves, and the client has to find out by itself.
 //!
 //! Linux never tells a program that its handle was lost. So its orphans always get that time, because a
-//! tickle ACK can be missing too, and they *reserve* their files meanwhile, as persistent handles do.
+//! tickle ACK can be missing too, and they *reserve* their files, as persistent handles do. A reservation
+//! lasts through the claim until the grant, because Samba can purge the open until then.
 
 use core::net::IpAddr;
 
-use crate::state::share_mode::{self, ShareMode};
-use crate::state::{AccessMask, ClientGuid, ClusterVersion, FileKey, Millis, NodeId, Open, State};
+use crate::state::{
+    AccessMask, ClientGuid, ClusterVersion, DurableFileId, FileKey, Millis, NodeId, Open, Outcome, State,
+};
 
 /// How long an idle client needs at most to notice that its server is silent. The slowest one that we know is
 /// Linux, which gives up after three unanswered ECHO intervals of 60 s (`server_unresponsive`).
@@ -20,28 +22,12 @@ pub(super) const NOTICE_MAX: Millis = Millis(4 * 60 * 1000);
 pub struct Contender<'a> {
     /// The file.
     pub file: FileKey,
-    /// The access that it asks for, and that it allows others.
-    pub mode: ShareMode,
+    /// The access that it asks for.
+    pub access: AccessMask,
     /// The client that has sent it.
     pub client_guid: ClientGuid,
     /// The address of that client's machine.
     pub client_address: &'a str,
-}
-
-impl Contender<'_> {
-    /// Whether the CREATE, or what its handle may do, would close `open` if that had no client.
-    fn would_purge(&self, open: &Open) -> bool {
-        let (open, access) = (&open.description, self.mode.0);
-        let changes = AccessMask::WRITE_DATA
-            | AccessMask::APPEND_DATA
-            | AccessMask::DELETE
-            | AccessMask::MAXIMUM_ALLOWED;
-        access.breaks(open.oplock)
-            && (access.0 & changes != 0
-                || open.oplock.caching().has_write_caching()
-                || !open.byte_range_locks.is_empty()
-                || share_mode::excludes(self.mode, (open.granted_access, open.share_access)))
-    }
 }
 
 impl State {
@@ -57,19 +43,33 @@ impl State {
             // be that of other machines too.
             let is_same_machine = own.client_guid == contender.client_guid
                 || (self.moves_addresses() && *own.client_address == *contender.client_address);
-            own.reopens_silently && !is_same_machine && contender.would_purge(open)
+            // Samba purges a disconnected open even for a reader that would break nothing.
+            own.reopens_silently && !is_same_machine && !contender.access.is_stat_only()
         })
     }
 
     /// Whether the node of `open` has died, and its client may not have noticed that yet.
     #[must_use]
     pub fn awaits_client(&self, open: &Open) -> bool {
-        let timeout = open.description.durable_open_timeout;
-        match (open.holder(), open.deadline()) {
-            (None, Some(deadline)) => self.now.after(timeout) < deadline,
-            (Some(holder), None) => !self.is_up(holder) && self.time_to_notice(open) > Millis(0),
-            _ => false,
+        open.is_reserving || (self.would_reserve(open) && open.holder().is_some_and(|at| !self.is_up(at)))
+    }
+
+    /// Whether `open` begins to reserve its file if its node is declared down.
+    pub(super) fn would_reserve(&self, open: &Open) -> bool {
+        open.description.reopens_silently
+            && open.deadline().is_none()
+            && self.time_to_notice(open) > Millis(0)
+    }
+
+    pub(super) fn set_reserving(&mut self, id: DurableFileId, is_reserving: bool) {
+        if let Some(open) = self.opens.get(id).filter(|open| open.is_reserving != is_reserving) {
+            self.put_open(Open { is_reserving, ..open.clone() });
         }
+    }
+
+    pub(super) fn end_reservations(&mut self, opens: &[DurableFileId]) -> Outcome {
+        opens.iter().for_each(|open| self.set_reserving(*open, false));
+        Outcome::Updated
     }
 
     /// Another program may move the addresses, but only Holdfast's own are sure to move.
@@ -91,7 +91,7 @@ impl State {
 mod tests {
     use super::*;
     use crate::fixtures::{DEADLINE, ID, OWNER, OneServer, description, lease};
-    use crate::state::{AddressList, ByteRangeLock, Command, OpenDescription, Request, ShareAccess};
+    use crate::state::{AddressList, Arbiter, Command, Instance, OpenDescription, Owner, Reclaim, Request};
 
     /// For how many milliseconds beyond its timeout an open is kept.
     fn kept_longer(version: ClusterVersion, client: &str, addresses: &[u8], dies: bool) -> u64 {
@@ -107,17 +107,13 @@ mod tests {
     const PUBLIC: &[u8] = br#"[{"address":"192.0.2.10"}]"#;
     const READER: Contender = Contender {
         file: FileKey { device: 0, inode: 0, extid: 0 },
-        mode: (AccessMask(AccessMask::READ_DATA), ShareAccess(7)),
+        access: AccessMask(AccessMask::READ_DATA),
         client_guid: ClientGuid([9; 16]),
         client_address: "192.0.2.8",
     };
-    const WRITER: Contender =
-        Contender { mode: (AccessMask(AccessMask::WRITE_DATA), ShareAccess(7)), ..READER };
 
     fn of_linux(caching: u32) -> OpenDescription {
-        let (granted_access, share_access) = (AccessMask(3), ShareAccess(7));
-        let oplock = lease(1, caching);
-        OpenDescription { reopens_silently: true, granted_access, share_access, oplock, ..description(ID.0) }
+        OpenDescription { reopens_silently: true, oplock: lease(1, caching), ..description(ID.0) }
     }
 
     fn server_with(version: ClusterVersion, open: OpenDescription, addresses: &[u8]) -> OneServer {
@@ -146,19 +142,16 @@ mod tests {
             keeps_out(&server.state, contender)
         };
         let (rh, rwh) = (3, 7);
-        let byte_range_locks = vec![ByteRangeLock { offset: 0, length: 1, exclusive: true }];
-        let exclusive = Contender { mode: (READER.mode.0, ShareAccess(ShareAccess::READ)), ..READER };
-        let of_attributes = Contender { mode: (AccessMask(0x80), ShareAccess(0)), ..READER };
-        let same_client = Contender { client_guid: of_linux(rwh).client_guid, ..WRITER };
-        let same_address = Contender { client_address: "192.0.2.7", ..WRITER };
+        let of_acl = Contender { access: AccessMask(AccessMask::READ_CONTROL), ..READER };
+        let of_attributes = Contender { access: AccessMask(AccessMask::READ_ATTRIBUTES), ..READER };
+        let same_client = Contender { client_guid: of_linux(rwh).client_guid, ..READER };
+        let same_address = Contender { client_address: "192.0.2.7", ..READER };
         let cases: [(_, &[u8], _, _); _] = [
             (of_linux(rwh), PUBLIC, READER, true),
             (of_linux(rwh), PUBLIC, of_attributes, false),
-            (of_linux(rh), PUBLIC, READER, false),
-            (of_linux(rh), PUBLIC, WRITER, true),
-            (of_linux(rh), PUBLIC, exclusive, true),
-            (OpenDescription { byte_range_locks, ..of_linux(rh) }, PUBLIC, READER, true),
-            (OpenDescription { reopens_silently: false, ..of_linux(rwh) }, b"[]", WRITER, false),
+            (of_linux(rwh), PUBLIC, of_acl, true),
+            (of_linux(rh), PUBLIC, READER, true),
+            (OpenDescription { reopens_silently: false, ..of_linux(rwh) }, b"[]", READER, false),
             (of_linux(rwh), b"[]", same_client, false),
             (of_linux(rwh), b"[]", same_address, true),
             (of_linux(rwh), PUBLIC, same_address, false),
@@ -169,19 +162,40 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_reserved_only_from_the_death_until_linux_must_have_noticed_it() {
-        let mut server = server_with(ClusterVersion::V7, of_linux(7), PUBLIC);
-        assert!(!keeps_out(&server.state, WRITER), "the client can answer a break");
-        kill(&mut server);
-        server.state.now = server.state.now.after(Millis(NOTICE_MAX.0 - 1));
-        assert!(keeps_out(&server.state, WRITER));
-        server.state.now = server.state.now.after(Millis(1));
-        assert!(!keeps_out(&server.state, WRITER));
+    fn a_file_is_reserved_from_the_death_until_the_grant_or_until_linux_is_back_without_the_handle() {
+        for is_reclaimed in [true, false] {
+            let mut server = server_with(ClusterVersion::V7, of_linux(7), PUBLIC);
+            assert!(!keeps_out(&server.state, READER), "the client can answer a break");
+            kill(&mut server);
+            let restarted = Command::RegisterNode {
+                node: OWNER.node,
+                instance: Instance([9; 16]),
+                arbiter: Arbiter::SmbServer,
+            };
+            let Outcome::Registered { incarnation, .. } = server.apply(&restarted) else {
+                panic!("no incarnation")
+            };
+            let owner = Owner { incarnation, ..OWNER };
+            let open = of_linux(7);
+            let claim = Request::Claim(Reclaim { durable_file_id: ID, create_guid: open.create_guid });
+            server.state.decide(owner, &Request::ServeShare(open.share)).unwrap();
+            server.state.decide(owner, &claim).unwrap();
+            assert!(keeps_out(&server.state, READER), "Samba has not granted it yet");
+            if is_reclaimed {
+                server.state.decide(owner, &Request::GrantClaim { open: ID, left: Millis(1) }).unwrap();
+            } else {
+                server.state.decide(owner, &Request::Disconnect(ID)).unwrap();
+                assert_eq!(server.state.reserving_opens().count(), 1, "a claim ahead is returned");
+                server.apply(&Command::EndReservations { opens: vec![ID] });
+            }
+            assert!(!keeps_out(&server.state, READER));
+            assert_eq!(server.state.reserving_opens().count(), 0);
+        }
 
         let mut server = server_with(ClusterVersion::V7, of_linux(7), PUBLIC);
         server.ask(Request::Disconnect(ID));
         kill(&mut server);
-        assert!(!keeps_out(&server.state, WRITER), "it had left before");
+        assert!(!keeps_out(&server.state, READER), "it had left before");
 
         let server = server_with(ClusterVersion::OLDEST, of_linux(7), PUBLIC);
         assert!(

@@ -289,6 +289,8 @@ pub struct Open {
     pub state: OpenState,
     /// When it was granted. A reclaim does not change it. For operators only.
     pub opened_at: Timestamp,
+    /// Whether its node has died, and it keeps other clients out of its file until its own client is back.
+    pub is_reserving: bool,
 }
 
 impl Open {

@@ -34,6 +34,7 @@ pub(super) struct OpenTable {
     by_deadline: BTreeSet<(Timestamp, DurableFileId)>,
     /// The opens for which [`deletes_in_smb_cluster`] is true.
     deleting: BTreeSet<DurableFileId>,
+    reserving: BTreeSet<DurableFileId>,
     /// The number of opens of each SMB server. Servers without opens have no entry.
     counts: BTreeMap<Owner, OpenCounts>,
     /// The number of opens of each SMB server in each share. A share's orphans are counted under `None`.
@@ -134,6 +135,11 @@ impl State {
         self.opens.deleting.iter().filter_map(|id| self.open(*id))
     }
 
+    /// The opens that [reserve](Open::is_reserving) their files, sorted by id.
+    pub fn reserving_opens(&self) -> impl Iterator<Item = &Open> {
+        self.opens.reserving.iter().filter_map(|id| self.open(*id))
+    }
+
     /// The earliest deadline of any disconnected open.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Timestamp> {
@@ -226,6 +232,7 @@ impl OpenTable {
         self.usage.change(&known.description.durable_owner, known.description.held_bytes(), 0);
         // Most changes affect no index key, so reindex the open only if necessary.
         let has_same_keys = known.state == open.state
+            && known.is_reserving == open.is_reserving
             && deletes_in_smb_cluster(known) == deletes_in_smb_cluster(&open)
             && keys(known) == keys(&open);
         if !has_same_keys {
@@ -265,6 +272,9 @@ impl OpenTable {
         if deletes_in_smb_cluster(self.slots.get(slot)) {
             self.deleting.insert(id);
         }
+        if self.slots.get(slot).is_reserving {
+            self.reserving.insert(id);
+        }
         self.index_state(id, slot);
     }
 
@@ -277,6 +287,7 @@ impl OpenTable {
             slots.unchain(by_lease, Index::Lease, key, slot);
         }
         self.deleting.remove(&id);
+        self.reserving.remove(&id);
         self.unindex_state(id, slot);
     }
 
@@ -343,6 +354,7 @@ impl PartialEq for OpenTable {
         self.iter().eq(other.iter())
             && self.by_deadline == other.by_deadline
             && self.deleting == other.deleting
+            && self.reserving == other.reserving
             && self.usage == other.usage
             && self.counts == other.counts
             && self.counts_in_share == other.counts_in_share

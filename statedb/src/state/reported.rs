@@ -35,7 +35,13 @@ impl State {
         let state = OpenState::Connected { owner };
         self.keep_reopened_file(description.file);
         self.end_creations(|creation| creation.create_guid == description.create_guid);
-        self.put_open(Open { description: self.to_store(description), arbiter, state, opened_at: self.now });
+        self.put_open(Open {
+            description: self.to_store(description),
+            arbiter,
+            state,
+            opened_at: self.now,
+            is_reserving: false,
+        });
         Ok(Outcome::Granted)
     }
 
@@ -178,6 +184,7 @@ impl State {
     ) -> Result<Outcome, Rejection> {
         let reclaimed = TransitionKind::Reclaimed { by: owner, left };
         self.transitions.push(Transition::of(self.connected_open(owner, id)?, reclaimed));
+        self.set_reserving(id, false);
         self.emit(None, EventKind::Reclaimed { open: id, owner });
         Ok(Outcome::Updated)
     }

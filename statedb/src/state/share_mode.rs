@@ -24,8 +24,6 @@ impl AccessMask {
     pub const READ_CONTROL: u32 = 0x0002_0000;
     /// SYNCHRONIZE.
     pub const SYNCHRONIZE: u32 = 0x0010_0000;
-    /// MAXIMUM_ALLOWED, which a client can ask for, but never has.
-    pub const MAXIMUM_ALLOWED: u32 = 0x0200_0000;
 
     /// The access rights that do not touch the file's data, and so do not affect what other clients may
     /// cache.

@@ -88,6 +88,7 @@ impl Reference {
             | Command::Remediate(_)
             | Command::ReportHook(_)
             | Command::SetAddressList(_)
+            | Command::EndReservations { .. }
             | Command::MoveAddress { .. } => assert_eq!(*outcome, Outcome::Updated),
             Command::FromSmbServer { origin, request } => self.answered(origin, request, outcome),
         }

@@ -92,10 +92,13 @@ fn with_ctdb_or_with_nopersistenthandles_an_idle_client_loses_its_lock_and_keeps
 fn files_that_were_saved_before_a_death_can_be_renamed_and_opened_and_none_counts_as_lost() {
     in_network(async {
         let mut service = Service::start(separate()).await.unwrap();
+        service.cluster.wait_for_version(statedb::ClusterVersion::NEWEST).await.unwrap();
         let mut guest = Guest::boot(Kernel::Old).await.unwrap();
         let mount = service.mount(&mut guest, "nopersistenthandles,closetimeo=30").await.unwrap().path;
         guest
-            .sh(&format!("cd {mount}; mkdir before; echo one >saved; echo two >before/saved"))
+            .sh(&format!(
+                "cd {mount}; mkdir before; echo one >saved; echo two >before/saved; echo three >shared"
+            ))
             .await
             .unwrap();
 
@@ -106,6 +109,12 @@ fn files_that_were_saved_before_a_death_can_be_renamed_and_opened_and_none_count
             .sh(&format!("cd {mount}; mv saved renamed; mv before after; cat renamed after/saved"))
             .await;
         assert_eq!(read.unwrap(), "one\ntwo");
+        let colleague = service.mount(&mut guest, "").await.unwrap().path;
+        assert_eq!(
+            guest.sh(&format!("cat {colleague}/shared")).await.unwrap(),
+            "three",
+            "it is not reserved"
+        );
         let failover =
             service.cluster.wait_for_failover((dead + 1) % 3, |failover| failover.purged > 0).await;
         assert_eq!(failover.unwrap().lost, 0);
@@ -173,20 +182,26 @@ fn a_late_client_keeps_its_lock_and_a_true_cache(options: ClusterOptions) {
         cluster.kill(0).unwrap();
         machines[0].remove_address(address);
         let (_, _session, share) = new_client(&cluster, 1).await;
-        let mut refusals = Vec::new();
-        for name in ["idle.locked", "idle.cached", "of another system"] {
-            refusals
-                .push(share.create(CreateRequest::new(name)).await.err().and_then(|error| error.status()));
-        }
+        // The rival keeps trying, so that one of its opens is waiting when the client comes back.
+        let rival = async {
+            let open = wait::until!(share.create(CreateRequest::new("idle.locked")).await, "the file");
+            open.lock(&[LockElement::exclusive(0, 1)]).await
+        };
+        let comeback = async {
+            let (_, _session, share) = new_client(&cluster, 1).await;
+            share.create(CreateRequest::new("of another system")).await.unwrap();
+            let refusal = share.create(CreateRequest::new("idle.cached")).await.err();
+            machines[1].add_address(address);
+            guest.sh(&format!("ip neighbour flush to {address}")).await.unwrap();
+            wait::until!(guest.sh(&format!("stat -f {mount}")).await, "the reconnect");
+            refusal.and_then(|error| error.status())
+        };
+        let (lock, refusal) = tokio::join!(rival, comeback);
 
-        machines[1].add_address(address);
-        wait::until!(guest.sh(&format!("stat -f {mount}")).await, "the reconnect");
-        let is_back = |open: &statedb::Open| open.connected_through().is_some();
-        wait::until!(cluster.opens(1).await.unwrap().iter().all(is_back), "the reclaims");
+        assert!(lock.is_err(), "two clients have the lock");
+        assert_eq!(refusal, Some(NtStatus::FILE_NOT_AVAILABLE));
         let colleague = guest.mount(address, &credentials, "").await.unwrap().path;
         assert_eq!(program.run(&format!("idle.losses('{colleague}')")).await.unwrap().to_string(), "[]");
-        let reserved = Some(NtStatus::FILE_NOT_AVAILABLE);
-        assert_eq!(refusals, [reserved, reserved, None]);
     });
 }
 

@@ -2,6 +2,7 @@
 //! cleans up after a process has died.
 
 pub(crate) mod creates;
+pub(crate) mod reservations;
 mod storage;
 mod waits;
 
@@ -11,11 +12,12 @@ use std::time::Duration;
 
 use samba::records::{file_of_key, open_of_key};
 use shim_protocol::{Database, RecordKey, Reply, Request, TdbError};
-use statedb::{Directory, FileSynced, Instance, Owner, ShareName};
+use statedb::{ClientGuid, Directory, FileSynced, Instance, Owner, ShareName};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info};
 
+use self::reservations::LinuxClients;
 use crate::context::Context;
 use crate::opens::capture::degrade::{Scope, degrade};
 use crate::opens::capture::file_changes::file_synced;
@@ -45,6 +47,7 @@ pub(crate) struct Incarnation {
     pub(crate) instance: Instance,
     pub(crate) processes: Arc<Processes>,
     pub(crate) unconnected: UnconnectedProcesses,
+    pub(crate) linux_clients: LinuxClients,
     pub(crate) gate: Arc<Gate>,
     pub(crate) opens: Arc<LocalOpens>,
     pub(crate) capture: Capture,
@@ -108,6 +111,9 @@ impl Incarnation {
             }
             Request::Relaxed { tree_id } => {
                 return Ok(self.gate.tree_connects().note_relaxed(connect(tree_id), &self.opens.smbd));
+            }
+            Request::LinuxIsHere { client_guid } => {
+                self.linux_clients.insert(process, ClientGuid(client_guid))
             }
             Request::LeaveShare { tree_id } => self.gate.leave(&connect(tree_id)).await?,
             Request::Look { database: Database::OpenGlobal, ref key } => {
@@ -241,6 +247,7 @@ impl Incarnation {
 
     /// Disconnects the opens and tree connects of a process that has exited. This is idempotent.
     pub(crate) async fn process_has_ended(&self, pid: u32) {
+        self.linux_clients.remove(pid);
         if self.opens.smbd.host.is_ending_or_killed(self.processes.main_process) {
             // If the whole service is dying, all its opens become orphans, so process `pid` needs no cleanup
             // of its own. Wait briefly, and then check whether the main process is really exiting.

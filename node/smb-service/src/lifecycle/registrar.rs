@@ -545,7 +545,11 @@ impl Registrar {
             Arc::new(Gate::new(Arc::clone(&opens), reconciled, &self.context, mounts, tree_connects, policy));
         let new_names = super::incarnation::creates::follow_new_names(Arc::clone(&opens));
         tasks::spawn("new-names", opens.proposer.ended().clone().run_until_cancelled_owned(new_names));
+        let linux_clients = super::incarnation::reservations::LinuxClients::default();
+        let reservations = linux_clients.clone().end_reservations(opens.replica.clone());
+        tasks::spawn_until(opens.proposer.ended(), "reservations", reservations);
         Incarnation {
+            linux_clients,
             stuck_processes: Default::default(),
             instance: Instance(hello.instance),
             processes: Arc::new(Processes::on(self.smbd.host, hello.main_process)),

@@ -283,6 +283,7 @@ pub(super) fn commands() -> Named<Command> {
         ("observe-never-durable", observe(ObservationKind::NeverDurable { opens: 3 })),
         ("observe-admitted", observe(ObservationKind::Admitted)),
         ("expire-opens", Command::ExpireOpens),
+        ("end-reservations", Command::EndReservations { opens: vec![OPEN, OTHER_OPEN] }),
         ("orphan-opens", Command::OrphanOpens { opens: vec![OPEN, OTHER_OPEN] }),
         ("change-settings", change_settings(None, set(limits()))),
         ("change-budgets", change_settings(None, set(budgets))),
@@ -473,7 +474,7 @@ pub(super) fn records() -> Named<Record> {
     let with_rejections = Node { responses: rejected, ..node.clone() };
 
     let open_since = |description, arbiter, state, opened_at| {
-        Record::Open(Box::new(Open { description, arbiter, state, opened_at }))
+        Record::Open(Box::new(Open { description, arbiter, state, opened_at, is_reserving: false }))
     };
     let open = |description, arbiter, state| open_since(description, arbiter, state, Timestamp(0));
     let with_address = OpenDescription { client_address: "192.0.2.7".into(), ..description() };

@@ -4,7 +4,7 @@
 use shim_protocol::{Reply, Request, TdbError};
 
 use super::files;
-use super::wanted::{MAXIMUM_ALLOWED, Wanted};
+use super::wanted::Wanted;
 use crate::abi::smbd::{self, FileId};
 use crate::abi::status::{self, Status};
 use crate::abi::tevent::Frame;
@@ -15,7 +15,7 @@ use crate::{connection, self_fence};
 /// file is gone. Fails if such an open stays and has marked the file for deletion, or if an orphan reserves
 /// the file.
 pub(super) fn settle(wanted: &Wanted) -> Result<bool, Status> {
-    let Wanted { conn, name, share_access, .. } = *wanted;
+    let Wanted { conn, name, .. } = *wanted;
     let file = wanted.file().filter(|file| name.stream().is_none() && may_be_contended(*file));
     let (Some(file), Some(directory), Some(fsp)) = (file, wanted.directory, name.handle()) else {
         return Ok(false);
@@ -27,8 +27,7 @@ pub(super) fn settle(wanted: &Wanted) -> Result<bool, Status> {
     }
     // SAFETY: `conn` is the tree connect of a client.
     let client_guid = unsafe { conn.client_guid() };
-    let access = access | wanted.access & MAXIMUM_ALLOWED;
-    let request = Request::Contending { file: file.key(), access, share_access, client_guid };
+    let request = Request::Contending { file: file.key(), access, client_guid };
     let is_gone = match connection::ask(&request) {
         Some(Reply::Refuse { tdb_error: TdbError::Exists }) => return Err(status::DELETE_PENDING),
         Some(Reply::Unavailable { .. }) => return Err(status::FILE_NOT_AVAILABLE),

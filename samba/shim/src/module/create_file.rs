@@ -182,8 +182,7 @@ pub(super) unsafe extern "C" fn create_file(
         // SAFETY: `lease` is null or a `struct smb2_lease`, and `conn` is the tree connect of a client.
         let (lease, asks) = unsafe { (lease_key(conn, lease), asks_for_handle_caching(oplock, lease)) };
         let may_be_durable = asks && options & DIRECTORY == 0;
-        let wanted =
-            Wanted { conn, directory, name, access, share_access, disposition, lease, may_be_durable };
+        let wanted = Wanted { conn, directory, name, access, disposition, lease, may_be_durable };
         match before_open(handle, &wanted, is_requested) {
             Ok(is_made) => is_made_earlier = is_made,
             Err(status) => return status,

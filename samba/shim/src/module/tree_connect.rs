@@ -470,6 +470,10 @@ fn enter(conn: Conn, connect: &TreeConnect, directory: &CStr) -> Result<Protecte
             refusal => return Err(Unavailable::of(refusal.as_ref())),
         }
     };
+    if super::negotiate::is_client_linux() {
+        // SAFETY: only a client's tree connect enters a share.
+        connection::ask(&Request::LinuxIsHere { client_guid: unsafe { conn.client_guid() } });
+    }
     // Treat any unknown value of `holdfast:durability` as `strict`, the safe mode. `holdfast status` reports
     // such a value.
     let is_relaxed = conn.option(c"durability").to_bytes().eq_ignore_ascii_case(b"relaxed")

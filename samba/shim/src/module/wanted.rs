@@ -9,9 +9,6 @@ const OVERWRITE: u32 = 4;
 /// FILE_SUPERSEDE, FILE_OVERWRITE and FILE_OVERWRITE_IF.
 const OVERWRITING: [u32; 3] = [0, OVERWRITE, 5];
 
-/// The access right that asks for all rights that the user has.
-pub(super) const MAXIMUM_ALLOWED: u32 = 1 << 25;
-
 /// What a client's CREATE asks for.
 #[derive(Clone, Copy)]
 pub(super) struct Wanted<'a> {
@@ -19,7 +16,6 @@ pub(super) struct Wanted<'a> {
     pub(super) directory: Option<Fsp<'a>>,
     pub(super) name: Name<'a>,
     pub(super) access: u32,
-    pub(super) share_access: u32,
     pub(super) disposition: u32,
     /// The key of the lease in `leases.tdb`.
     pub(super) lease: Option<[u8; 32]>,
@@ -43,7 +39,7 @@ impl Wanted<'_> {
     pub(super) fn specific_access(&self) -> u32 {
         /// MAXIMUM_ALLOWED, GENERIC_ALL, GENERIC_EXECUTE, GENERIC_WRITE and GENERIC_READ.
         const GENERIC: [(u32, u32); 5] =
-            [(MAXIMUM_ALLOWED, 0x1), (1 << 28, 0x1_0027), (1 << 29, 0x20), (1 << 30, 0x6), (1 << 31, 0x1)];
+            [(1 << 25, 0x1), (1 << 28, 0x1_0027), (1 << 29, 0x20), (1 << 30, 0x6), (1 << 31, 0x1)];
         let map = |access, (generic, specific)| {
             if access & generic == 0 { access } else { access ^ generic | specific }
         };

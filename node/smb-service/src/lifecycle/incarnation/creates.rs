@@ -3,25 +3,22 @@
 //! - If the CREATE is a replay, the open of its first attempt is closed, and the shim undoes the rest.
 //! - If the CREATE wants more than attributes, a delete-on-close open ends, and its file is deleted first. So
 //!   nobody works on a file that disappears when that open expires.
-//! - If an orphan reserves the file, the CREATE waits for that orphan's client, and then fails.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::raft::StateChange;
-use futures::future::join_all;
 use samba::OpenImage;
 use samba::records::SharedRecord;
 use shim_protocol::{Create, Database, Reply, TdbError};
 use statedb::{
     AccessMask, BeginCreate, ClientGuid, Contender, CreateAction, CreateGuid, DeleteState, FileKey, LeaseId,
-    NameHash, Open, OpenDescription, Outcome, Request, ShareAccess, State,
+    NameHash, Open, OpenDescription, Outcome, Request, State,
 };
 use tokio::sync::OwnedMutexGuard;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::timeout;
-use tracing::{info, warn};
+use tracing::info;
 
 use super::Incarnation;
 use crate::opens::local_opens::{LocalOpens, opens_sharing};
@@ -32,10 +29,6 @@ use crate::process::refused::Refused;
 /// How long a CREATE waits for the deletion that it has caused. After that it gets STATUS_DELETE_PENDING.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a CREATE waits for the client of an orphan that reserves its file. A prompted client needs about a
-/// second. The process serves no other request meanwhile, and that may be the reclaim for which another waits.
-const RESERVATION_TIMEOUT: Duration = Duration::from_secs(5);
-
 impl Incarnation {
     /// Handles the requests that the shim sends about a CREATE before Samba opens the file.
     pub(super) async fn reply_about_create(
@@ -45,14 +38,14 @@ impl Incarnation {
         client_address: &str,
     ) -> Result<Reply, Refused> {
         match *request {
-            shim_protocol::Request::Contending { file, access, share_access, client_guid } => {
-                let (file, mode) = (file_of(file), (AccessMask(access), ShareAccess(share_access)));
+            shim_protocol::Request::Contending { file, access, client_guid } => {
+                let (file, access) = (file_of(file), AccessMask(access));
                 let contender =
-                    Contender { file, mode, client_guid: ClientGuid(client_guid), client_address };
+                    Contender { file, access, client_guid: ClientGuid(client_guid), client_address };
                 if self.stays_reserved(contender, process).await {
                     return Ok(Reply::Unavailable { is_served_elsewhere: false });
                 }
-                self.contending(file, mode.0, process).await
+                self.contending(file, access, process).await
             }
             shim_protocol::Request::Creating(ref create) => self.creating(create, process).await,
             shim_protocol::Request::NotCreating { name } => {
@@ -115,29 +108,6 @@ impl Incarnation {
             .read(|state| opens_sharing(state, self.opens.replica.id(), record).find(is_same).cloned())?;
         let found = self.opens.replica.verified(found).description;
         OpenImage::decode(&found.image).is_ok_and(|image| image.entry().uid == create.uid).then_some(found)
-    }
-
-    /// Waits until no orphan reserves the file of `contender`. Returns true if one still does.
-    async fn stays_reserved(&self, contender: Contender<'_>, process: u32) -> bool {
-        let (replica, own) = (&self.opens.replica, self.owner());
-        // A lease break would close the open of a node that has died, but is not declared down yet.
-        let of_other_nodes: BTreeMap<_, _> = replica.read(|state| {
-            let connected = |open: &Open| Some((open.connected_through()?, open.description.durable_file_id));
-            state
-                .reservations(own.node, contender)
-                .filter_map(connected)
-                .filter(|(at, _)| *at != own)
-                .collect()
-        });
-        join_all(of_other_nodes.values().map(|open| self.until_released(*open, process))).await;
-        let awaited = |state: &State| {
-            let open = state.reservations(own.node, contender).find(|open| state.awaits_client(open))?;
-            Some(open.description.durable_file_id)
-        };
-        let _ = timeout(RESERVATION_TIMEOUT, replica.until(|state| awaited(state).is_none())).await;
-        let Some(open) = replica.read(awaited) else { return false };
-        warn!(durable_file_id = %open, client = contender.client_address, "refusing to open a file: it is reserved for a Linux client that has not noticed the death of its server yet; if that client is gone, run `holdfast handles close {open}`");
-        true
     }
 
     /// Handles [`shim_protocol::Request::Contending`].
