@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 /// After this many [ticks](Machine::tick) without a client's change, the file is synced and reported.
-pub const QUIET_TICKS: u8 = 10;
+pub(crate) const QUIET_TICKS: u8 = 10;
 
 /// The maximum number of concurrent syncs of one file. It matches the eight writes that Windows keeps in
 /// flight when it copies a file. Any further writes wait, and are then synced together.
@@ -26,7 +26,7 @@ pub enum Mode {
 
 /// What an operation changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
+pub(crate) enum Change {
     /// Contents or size.
     Data,
     /// Times, attributes, names or named streams.
@@ -37,7 +37,7 @@ pub enum Change {
 
 /// The protected opens that a change concerns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Audience {
+pub(crate) enum Audience {
     /// There are none.
     Nobody,
     /// Only opens of this process.
@@ -48,29 +48,29 @@ pub enum Audience {
 
 /// What the cluster knows of the changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Marks {
+pub(crate) struct Marks {
     /// The file is being changed.
-    pub is_changing: bool,
+    pub(crate) is_changing: bool,
     /// The changes include the data.
-    pub changes_data: bool,
+    pub(crate) changes_data: bool,
     /// The opens of this process are dirty.
-    pub is_dirty: bool,
+    pub(crate) is_dirty: bool,
 }
 
 /// The contents of [`shim_protocol::Request::Changing`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Announcement {
+pub(crate) struct Announcement {
     /// Whether the data change.
-    pub changes_data: bool,
+    pub(crate) changes_data: bool,
     /// Whether the opens of this process become dirty.
-    pub is_dirty: bool,
+    pub(crate) is_dirty: bool,
     /// Whether only opens that have appeared since the last announcement need it.
-    pub is_repeated: bool,
+    pub(crate) is_repeated: bool,
 }
 
 /// What a response waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wait {
+pub(crate) enum Wait {
     /// Nothing. It only collects the error of an earlier sync.
     Nothing,
     /// The sync of the changes that clients have made.
@@ -94,7 +94,7 @@ pub enum SyncResult {
 
 /// What the process has to do. `R` stands for a response.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Action<R> {
+pub(crate) enum Action<R> {
     /// Start a sync of the file. Its end is the event [`Machine::sync_ends`].
     Sync,
     /// Commit an announcement before the next action. If that fails, call [`Machine::announcement_fails`].
@@ -112,7 +112,7 @@ pub enum Action<R> {
 /// The changes of one file in one process. The methods that take `&mut self` are the events. After each of
 /// them, carry out [`Self::next_action`] until it returns `None`.
 #[derive(Debug)]
-pub struct Machine<R> {
+pub(crate) struct Machine<R> {
     mode: Mode,
     /// Whether the process has durable opens of the file.
     has_opens: bool,
@@ -192,13 +192,13 @@ impl<R> Default for Machine<R> {
 /// The events.
 impl<R> Machine<R> {
     /// The file gets a handle, durable or not, that needs this mode.
-    pub fn requires(&mut self, mode: Mode) {
+    pub(crate) fn requires(&mut self, mode: Mode) {
         self.mode = self.mode.max(mode);
     }
 
     /// The file gets a durable open, which the cluster knows with `marks`. A new open has
     /// [`Self::current_marks`].
-    pub fn opens(&mut self, marks: Marks) {
+    pub(crate) fn opens(&mut self, marks: Marks) {
         let known = if self.has_opens { self.cluster.marks } else { marks };
         self.cluster.marks = Marks {
             is_changing: known.is_changing && marks.is_changing,
@@ -214,13 +214,13 @@ impl<R> Machine<R> {
     }
 
     /// The last durable open of the file in this process ends.
-    pub fn closes(&mut self) {
+    pub(crate) fn closes(&mut self) {
         self.has_opens = false;
         self.cluster = Cluster::default();
     }
 
     /// A change is about to begin. It may begin when there is no action left.
-    pub fn change_begins(&mut self, change: Change, audience: Audience) {
+    pub(crate) fn change_begins(&mut self, change: Change, audience: Audience) {
         self.changes.in_flight += 1;
         self.cluster.settles = false;
         if audience == Audience::Nobody {
@@ -235,18 +235,18 @@ impl<R> Machine<R> {
     }
 
     /// A change has ended, perhaps with an error.
-    pub fn change_ends(&mut self, change: Change) {
+    pub(crate) fn change_ends(&mut self, change: Change) {
         self.changes.in_flight = self.changes.in_flight.saturating_sub(1);
         self.changes.count(change);
     }
 
     /// The file can change from now on without an event, as after a write that Samba has cancelled.
-    pub fn never_rests(&mut self) {
+    pub(crate) fn never_rests(&mut self) {
         self.changes.never_rest = true;
     }
 
     /// The file has a change that may not be synced, and for which the machine has had no other event.
-    pub fn finds(&mut self, change: Change) {
+    pub(crate) fn finds(&mut self, change: Change) {
         self.changes.count(change);
         self.cluster.is_outdated |= self.has_opens;
         if self.makes_dirty(change) {
@@ -255,7 +255,7 @@ impl<R> Machine<R> {
     }
 
     /// Something else may have left a change unsynced, which the next report would include.
-    pub fn may_be_unsynced(&mut self) {
+    pub(crate) fn may_be_unsynced(&mut self) {
         if self.is_synced() {
             self.finds(Change::Incidental);
         }
@@ -263,7 +263,7 @@ impl<R> Machine<R> {
 
     /// A response is ready, and has to `wait`. `takes_error` says whether it can tell the client of an error.
     /// If so, it also gets the error of an earlier sync, which the kernel does not report twice.
-    pub fn responds(&mut self, response: R, wait: Wait, takes_error: bool) {
+    pub(crate) fn responds(&mut self, response: R, wait: Wait, takes_error: bool) {
         if wait == Wait::NewSync {
             self.changes.count(Change::Incidental);
         }
@@ -277,7 +277,7 @@ impl<R> Machine<R> {
     }
 
     /// A sync that [`Action::Sync`] has started ends.
-    pub fn sync_ends(&mut self, result: SyncResult) {
+    pub(crate) fn sync_ends(&mut self, result: SyncResult) {
         self.other_sync_ends(result);
         self.round.running = self.round.running.saturating_sub(1);
         self.round.result = self.round.result.max(Some(result));
@@ -297,7 +297,7 @@ impl<R> Machine<R> {
     }
 
     /// A sync of the file ends that the machine has not asked for. Only a failure matters.
-    pub fn other_sync_ends(&mut self, result: SyncResult) {
+    pub(crate) fn other_sync_ends(&mut self, result: SyncResult) {
         let SyncResult::Failed(error) = result else { return };
         self.error = Some(error);
         if self.round.running > 0 {
@@ -307,7 +307,7 @@ impl<R> Machine<R> {
     }
 
     /// The file has a change that no sync reaches. Its opens stay dirty, but no request fails.
-    pub fn cannot_sync(&mut self) {
+    pub(crate) fn cannot_sync(&mut self) {
         self.has_failed = true;
         if self.has_opens {
             self.announce(false, true);
@@ -315,7 +315,7 @@ impl<R> Machine<R> {
     }
 
     /// The cluster has not recorded the last announcement. From now on, each change is synced.
-    pub fn announcement_fails(&mut self) {
+    pub(crate) fn announcement_fails(&mut self) {
         self.cluster.marks.is_dirty = false;
         if self.has_opens {
             self.requires(Mode::Strict);
@@ -323,7 +323,7 @@ impl<R> Machine<R> {
     }
 
     /// A tenth of a second has passed. Ticks are needed only while [`Self::needs_ticks`] is true.
-    pub fn tick(&mut self) {
+    pub(crate) fn tick(&mut self) {
         if self.changes.in_flight == 0 {
             self.changes.quiet_ticks = self.changes.quiet_ticks.saturating_add(1);
             self.cluster.settles |= self.changes.quiet_ticks >= QUIET_TICKS;
@@ -331,13 +331,13 @@ impl<R> Machine<R> {
     }
 
     /// The file is to be synced and reported now, whether or not it has changed.
-    pub fn settles(&mut self) {
+    pub(crate) fn settles(&mut self) {
         self.cluster.is_outdated = true;
         self.cluster.settles = true;
     }
 
     /// The cluster has to know the file's current times, although the file is still being changed.
-    pub fn reports_times(&mut self) {
+    pub(crate) fn reports_times(&mut self) {
         self.cluster.wants_times = self.cluster.marks.is_changing && !self.cluster.marks.is_dirty;
     }
 
@@ -365,7 +365,7 @@ impl<R> Machine<R> {
 impl<R> Machine<R> {
     /// Returns what the process has to do next. A sync comes first, so that it runs during a commit. A
     /// response comes last, because the cluster must first know what the response implies.
-    pub fn next_action(&mut self) -> Option<Action<R>> {
+    pub(crate) fn next_action(&mut self) -> Option<Action<R>> {
         (self.next_sync())
             .or_else(|| self.next_announcement())
             .or_else(|| self.next_report())
@@ -437,13 +437,13 @@ impl<R> Machine<R> {
 impl<R> Machine<R> {
     /// The highest mode that the file has had.
     #[must_use]
-    pub fn mode(&self) -> Mode {
+    pub(crate) fn mode(&self) -> Mode {
         self.mode
     }
 
     /// The marks with which the cluster has to record a new open.
     #[must_use]
-    pub fn current_marks(&self) -> Marks {
+    pub(crate) fn current_marks(&self) -> Marks {
         let is_unsynced = self.has_unsynced_client_changes() || self.has_change_in_flight();
         let is_dirty = self.has_failed() || (self.mode == Mode::Relaxed && is_unsynced);
         let is_changing = is_dirty || !self.is_synced() || self.changes.never_rest;
@@ -452,66 +452,62 @@ impl<R> Machine<R> {
 
     /// Whether the cluster knows the opens of this process as dirty.
     #[must_use]
-    pub fn is_announced_dirty(&self) -> bool {
+    pub(crate) fn is_announced_dirty(&self) -> bool {
         self.cluster.marks.is_dirty
     }
 
     /// Whether all changes that the machine knows of have ended and need no further sync.
     #[must_use]
-    pub fn is_synced(&self) -> bool {
+    pub(crate) fn is_synced(&self) -> bool {
         self.changes.synced == self.changes.last && !self.has_change_in_flight()
     }
 
     /// Whether a sync has succeeded since the last change, and none has ever failed.
     #[must_use]
-    pub fn is_proved_synced(&self) -> bool {
+    pub(crate) fn is_proved_synced(&self) -> bool {
         self.changes.synced > 0 && self.is_synced() && !self.has_failed()
     }
 
     /// Whether a client's change has ended that is not synced.
     #[must_use]
-    pub fn has_unsynced_client_changes(&self) -> bool {
+    pub(crate) fn has_unsynced_client_changes(&self) -> bool {
         self.changes.last_of_client > self.changes.synced
     }
 
-    /// Whether a response that has to `wait` needs a sync that has not been started.
+    /// Whether a response waits for a sync that has not been started.
     #[must_use]
-    pub fn needs_another_sync(&self, wait: Wait) -> bool {
-        let started = self.changes.synced.max(self.round.covers);
-        match wait {
-            Wait::Nothing => false,
-            Wait::Clients => self.changes.last_of_client > started,
-            Wait::Everything => self.changes.last > started,
-            Wait::NewSync => true,
-        }
+    pub(crate) fn owes_sync(&self) -> bool {
+        let is_in_vain = self.round.result == Some(SyncResult::Cancelled);
+        let started = self.changes.synced.max(if is_in_vain { 0 } else { self.round.covers });
+        self.responses.iter().any(|response| response.waits_for > started)
     }
 
     /// Whether a change has begun and not ended.
     #[must_use]
-    pub fn has_change_in_flight(&self) -> bool {
+    pub(crate) fn has_change_in_flight(&self) -> bool {
         self.changes.in_flight > 0
     }
 
     /// Whether a sync has failed.
     #[must_use]
-    pub fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         self.has_failed
     }
 
     /// Whether a report is yet to come.
     #[must_use]
-    pub fn needs_ticks(&self) -> bool {
+    pub(crate) fn needs_ticks(&self) -> bool {
         self.cluster.is_outdated && !self.has_failed()
     }
 
     /// Whether a change, a sync or a response is in progress.
     #[must_use]
-    pub fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         self.has_change_in_flight() || self.round.running > 0 || !self.responses.is_empty()
     }
 
     /// The responses that will not be released before the syncs have ended that are running now.
-    pub fn waiting(&self) -> impl Iterator<Item = &R> {
+    pub(crate) fn waiting(&self) -> impl Iterator<Item = &R> {
         self.responses.iter().filter(|it| !self.is_due(it)).map(|it| &it.response)
     }
 }

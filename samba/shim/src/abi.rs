@@ -6,6 +6,7 @@ pub(crate) mod bindings;
 pub(crate) mod cookie;
 pub(crate) mod databases;
 pub(crate) mod interfaces;
+pub(crate) mod kept;
 mod layout;
 pub(crate) mod libtdb;
 pub(crate) mod release;

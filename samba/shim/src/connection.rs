@@ -30,12 +30,12 @@
 
 pub(crate) mod chain_locks;
 pub(crate) mod client;
-pub(crate) mod deferred;
 pub(crate) mod outbox;
 
 use std::ffi::c_int;
 use std::mem;
 use std::os::fd::{FromRawFd, OwnedFd};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use shim_protocol::frame::{HEADER_LEN, PROTOCOL};
@@ -80,6 +80,16 @@ const DESCRIPTOR_MIN: c_int = 500;
 /// The request id of Hello. Other requests have higher ones.
 const HELLO_ID: u32 = 0;
 
+/// The layer that may have reports which it has not sent yet.
+pub(crate) struct Reporter {
+    /// Sends those that must precede a request.
+    pub(crate) before_request: fn(&Request),
+    /// Forgets them, because they are those of this process's parent.
+    pub(crate) forked: fn(),
+}
+
+pub(crate) static REPORTER: OnceLock<Reporter> = OnceLock::new();
+
 /// Sends a request to the sidecar and waits for the reply. If this process has lost its service lease, it is
 /// terminated instead. Returns `None` on a timeout, which is possible only before the process has obtained a
 /// lease.
@@ -87,16 +97,8 @@ const HELLO_ID: u32 = 0;
 /// A [passive](self_fence::is_passive) process sends no request, and always gets `Proceed`.
 pub(crate) fn ask(request: &Request) -> Option<Reply> {
     self_fence::child::adopt();
-    if deferred::before_request(request) { Some(Reply::Proceed) } else { ask_now(request, Vec::new()) }
-}
-
-/// Like [`ask`], for a report about the file with the key `file`. The process does not wait for the reply,
-/// but calls `on_reply` with it. See [`outbox`].
-pub(crate) fn tell(file: [u8; 24], request: &Request, on_reply: impl FnOnce(Option<Reply>) + 'static) {
-    self_fence::child::adopt();
-    if !deferred::before_request(request) {
-        tell_now(file, request, Vec::new(), on_reply);
-    }
+    REPORTER.get().into_iter().for_each(|reporter| (reporter.before_request)(request));
+    ask_now(request, Vec::new())
 }
 
 /// Sends a request that may be lost. It is dropped if reports are waiting, because finishing them runs
@@ -104,30 +106,24 @@ pub(crate) fn tell(file: [u8; 24], request: &Request, on_reply: impl FnOnce(Opti
 pub(crate) fn notify(request: &Request) -> bool {
     let is_free = outbox::is_empty();
     if is_free {
-        self_fence::child::adopt();
         ask_now(request, Vec::new());
     }
     is_free
 }
 
-/// Like `ask`, but does not first send the reports that are queued in `deferred`. `expected` holds the
+/// Like `ask`, but does not first send the deferred reports. `expected` holds the
 /// database records that the sidecar will probably need. They are sent along with the request to save a round
 /// trip.
-fn ask_now(request: &Request, expected: Vec<Record>) -> Option<Reply> {
+pub(crate) fn ask_now(request: &Request, expected: Vec<Record>) -> Option<Reply> {
+    self_fence::child::adopt();
     outbox::finish();
     Encoded::new(request, expected).reply()
 }
 
-/// Like [`ask_now`], for [`tell`].
-fn tell_now(
-    file: [u8; 24],
-    request: &Request,
-    expected: Vec<Record>,
-    on_reply: impl FnOnce(Option<Reply>) + 'static,
-) {
-    let is_new_open = matches!(request, Request::StoreOpen { .. });
-    let request = Encoded::new(request, expected);
-    outbox::push(Report { file, is_new_open, request, on_reply: Box::new(on_reply) });
+/// Like [`ask_now`], but the process does not wait. It calls `on_reply` with the reply. See [`outbox`].
+pub(crate) fn tell(request: &Request, expected: Vec<Record>, on_reply: impl FnOnce(Option<Reply>) + 'static) {
+    self_fence::child::adopt();
+    outbox::push(Report { request: Encoded::new(request, expected), on_reply: Box::new(on_reply) });
 }
 
 /// A request's id and frame, or `None` if there was not enough memory for it.
@@ -251,7 +247,7 @@ pub(crate) extern "C" fn disinherit() {
 /// Initialises the connection state of this process.
 pub(crate) fn begin() {
     let Some(process) = instance::current() else { return };
-    deferred::begin();
+    REPORTER.get().into_iter().for_each(|reporter| (reporter.forked)());
     // SAFETY: called at the start of this process, by its only thread.
     let connection = unsafe { CONNECTION.take_over() };
     connection.hello.clear();

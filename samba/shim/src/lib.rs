@@ -1,5 +1,5 @@
 //! `libholdfast_tdb.so`: the library that `smbd` preloads. It gives two guarantees. First, `smbd`
-//! acknowledges a durable open only after the cluster has committed it (`connection::deferred` lists the
+//! acknowledges a durable open only after the cluster has committed it (the crate `shim-core` lists the
 //! exceptions). Second, if a change made through such an open is lost, the client gets an error.
 //!
 //! The library hooks into Samba in two ways. First, it interposes libtdb, and so sees the database *records*

@@ -50,8 +50,9 @@
 
 #![expect(unsafe_code, reason = "these are C functions")]
 
+mod batch;
 mod changes;
-mod closed_files;
+mod changing;
 mod contention;
 mod create_contexts;
 mod create_file;
@@ -61,9 +62,9 @@ mod demand;
 mod depot;
 mod doubt;
 mod driver;
+mod durable;
 mod evictions;
 mod examination;
-mod files;
 mod files_at_rest;
 mod groups;
 mod impersonation;
@@ -71,14 +72,12 @@ mod interfaces;
 mod kernel_locks;
 pub(crate) mod lock_view;
 mod locks;
-mod lookups;
 mod mark;
 mod moved_file;
 mod negotiate;
 mod other_mounts;
 mod output;
 mod own_opens;
-mod pending;
 mod persistent_locks;
 pub(crate) mod previous_session;
 mod public_addresses;
@@ -86,17 +85,20 @@ mod reclaim;
 mod rehearsal;
 mod relock;
 mod replay;
+mod requests;
 mod response;
 mod sockets;
 mod stale_leases;
 mod stamp;
 mod sticky_time;
 mod storage_session;
+mod stores;
 mod sync;
+mod syncer;
 mod task;
 mod tree_connect;
-mod unsynced;
 mod verifier;
+mod view;
 mod wanted;
 mod without_module;
 
@@ -107,10 +109,8 @@ use std::ptr;
 use std::sync::{Once, OnceLock};
 
 pub(crate) use self::create_file::{
-    NewOpen, deferrable, groups_of_new_open, has_changed_nothing, is_opening, new_open, withhold_durability,
+    NewOpen, groups_of_new_open, has_changed_nothing, is_opening, new_open, withhold_durability,
 };
-pub(crate) use self::driver::note_break;
-pub(crate) use self::files::{Postponable, closes_only_open, may_postpone};
 pub(crate) use self::locks::hold_back_locks;
 pub(crate) use self::negotiate::is_client_linux;
 pub(crate) use self::own_opens::own_opens;
@@ -118,6 +118,7 @@ pub(crate) use self::persistent_locks::locks_are_read;
 pub(crate) use self::reclaim::{Claimed, is_claiming, is_reclaim, note_claim};
 pub(crate) use self::replay::{is_abandoned_attempt, may_be_replay, note_replay_cache};
 pub(crate) use self::stale_leases::{lease_is_read, note_purged};
+pub(crate) use self::stores::{before_record_changes, closes_only_open, grant, note_break, postpones};
 use crate::abi::smbd;
 use crate::abi::syslog::Problem;
 use crate::abi::version;
@@ -138,7 +139,8 @@ pub(crate) fn start() {
     static START: Once = Once::new();
     START.call_once(|| {
         if instance::current().is_some() && version::known().is_some() {
-            unsynced::start();
+            view::start();
+            driver::start();
             deletion::start();
         }
     });
@@ -194,7 +196,7 @@ unsafe extern "C" fn lp_vfs_objects(share: c_int) -> *const *const c_char {
 fn table() -> Option<Table> {
     let mut table = Table::EMPTY;
     table.set("connect", &[tree_connect::connect as _])?;
-    table.set("disconnect", &[closed_files::disconnect as _])?;
+    table.set("disconnect", &[create_file::disconnect as _])?;
     table.set("realpath", &[tree_connect::realpath as _])?;
     table.set("create_file", &[create_file::create_file as _])?;
     table.set("openat", &[create_file::openat as _])?;

@@ -19,7 +19,7 @@ use shim_protocol::{CtdbFlags, Database, DatabaseFile, Intent, Record, Reply, Re
 use self::concern::TdbWrite;
 use crate::abi::libtdb::{self, Context, Data, Parser};
 use crate::abi::{databases, keeping_errno, version};
-use crate::connection::{chain_locks, deferred};
+use crate::connection::chain_locks;
 use crate::module::own_opens;
 use crate::self_fence::instance;
 use crate::{connection, module, self_fence};
@@ -429,16 +429,10 @@ fn instead_of_storing(
 }
 
 /// Whether Samba may store this value without waiting for the sidecar. That is allowed if the sidecar will
-/// get the value later, in a [`deferred`] report.
+/// get the value later, in a deferred report.
 fn is_postponed(database: Database, key: &[u8], value: impl FnOnce() -> Option<Vec<u8>>) -> bool {
     databases::set_refused(database, None);
-    let Some(module::Postponable { open, file, is_set_info }) = module::may_postpone(database, key) else {
-        return database == Database::Locking && keeping_errno(|| deferred::is_unchanged(key, value));
-    };
-    let changed = |value| Record { database, key: key.to_vec(), value: Some(value) };
-    keeping_errno(|| {
-        value().is_some_and(|value| deferred::postpone(open, file.key(), changed(value), is_set_info))
-    })
+    module::postpones(database, key, value)
 }
 
 /// Returns the id of the open if `database` and `key` identify an open's record.
@@ -530,7 +524,7 @@ fn instead_of(
 
     self_fence::child::adopt();
     databases::set_refused(database, None);
-    keeping_errno(|| deferred::before_change(database, key, module::closes_only_open));
+    module::before_record_changes(database, key);
     if self_fence::is_passive() {
         return None;
     }
@@ -540,7 +534,7 @@ fn instead_of(
     keeping_errno(|| {
         let reply = match copy_of(key).and_then(request).ok_or(TdbError::Oom).and_then(relevant_change) {
             Ok(Some(request @ Request::StoreOpen { open, intent: Intent::New, .. })) => {
-                deferred::grant(open, request, records_of_new_open(), module::deferrable())
+                module::grant(open, request, records_of_new_open())
             }
             Ok(Some(request)) => connection::ask(&request),
             Ok(None) => return None,

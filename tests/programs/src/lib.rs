@@ -1,4 +1,4 @@
-//! The programs `bench`, `chaos` and `conformance`, and the clients that they share with the acceptance tests.
+//! The programs `bench`, `chaos` and `conformance`, and what they share with the acceptance tests.
 
 pub mod benchmark;
 pub mod busy;

@@ -578,6 +578,16 @@ pub(super) fn records() -> Named<Record> {
         ("settings", Record::Settings(settings())),
         ("settings-earlier", Record::Settings(Settings { earlier: Some(timing(10)), ..settings() })),
         ("settings-version", Record::Settings(Settings { version: ClusterVersion(133), ..settings() })),
+        (
+            "open-reserving",
+            Record::Open(Box::new(Open {
+                description: OpenDescription { reopens_silently: true, ..plain_description() },
+                arbiter: Arbiter::SmbServer,
+                state: waits(None),
+                opened_at: Timestamp(0),
+                is_reserving: true,
+            })),
+        ),
         ("open-opened-at", open_since(with_address, Arbiter::SmbServer, connected, Timestamp(99))),
     ]
 }

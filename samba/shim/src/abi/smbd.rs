@@ -15,29 +15,12 @@ use super::libtdb::Data;
 use super::release;
 use super::status::{INTERNAL_ERROR, Status, checked};
 use super::symbols::symbol;
-use super::tevent::{self, Events, Frame, Request};
+pub(crate) use shim_core::FileId;
+use shim_core::{HandleId, TreeId};
+
+use super::kept::{self, Scope, Type};
+use super::tevent::{self, Events, Frame, RawRequest};
 use super::{Opaque, real};
-
-/// `struct file_id`. Its bytes are the key of the file in `locking.tdb`.
-#[repr(C)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct FileId {
-    pub(crate) device: u64,
-    pub(crate) inode: u64,
-    pub(crate) extension: u64,
-}
-
-impl FileId {
-    pub(crate) fn key(self) -> [u8; 24] {
-        // SAFETY: a `FileId` consists of three integers without padding.
-        unsafe { std::mem::transmute(self) }
-    }
-
-    pub(crate) fn of_key(key: [u8; 24]) -> Self {
-        // SAFETY: any bit pattern is a valid `FileId`.
-        unsafe { std::mem::transmute(key) }
-    }
-}
 
 /// `struct stat_ex`: the metadata of a file. The members after the times depend on the version.
 #[repr(C)]
@@ -246,13 +229,15 @@ impl<'a> Conn<'a> {
         unsafe { current_user::SYMBOL.address().cast::<Option<Self>>().read() }
     }
 
-    /// Extends the lifetime of the pointer, so that it can be stored beyond the current call.
-    ///
-    /// # Safety
-    ///
-    /// After Samba has freed the connection, the returned pointer may only be compared with other pointers.
-    pub(crate) unsafe fn kept(self) -> Conn<'static> {
-        Conn(self.0, PhantomData)
+    /// The id by which the connection can be remembered.
+    pub(crate) fn id(self) -> TreeId {
+        // SAFETY: the connection exists, and is a talloc allocation.
+        TreeId(unsafe { kept::id_of(self.0.cast(), Type::Tree) })
+    }
+
+    /// The connection with this id, unless Samba has freed it.
+    pub(crate) fn of(id: TreeId, _: &'a Scope) -> Option<Self> {
+        kept::resolve(id.0, Type::Tree).map(|conn| Self(conn.cast(), PhantomData))
     }
 
     fn get<T>(self, member: impl FnOnce(&ConnStart) -> T) -> T {
@@ -494,13 +479,20 @@ impl<'a> Fsp<'a> {
     /// The distance in bytes from the member `fsp_name` to the member `base_fsp` in `struct files_struct`.
     pub(super) const BASE_AFTER_NAME: usize = 48;
 
-    /// Extends the lifetime of the pointer, so that it can be stored beyond the current call.
-    ///
-    /// # Safety
-    ///
-    /// After Samba has freed the handle, the returned pointer may only be compared with other pointers.
-    pub(crate) unsafe fn kept(self) -> Fsp<'static> {
-        Fsp(self.0, PhantomData)
+    /// The id by which the handle can be remembered.
+    pub(crate) fn id(self) -> HandleId {
+        // SAFETY: the handle exists, and is a talloc allocation.
+        HandleId(unsafe { kept::id_of(self.0.cast(), Type::Handle) })
+    }
+
+    /// The id of the handle at an address, if it has been given one. Any address is harmless.
+    pub(crate) fn id_at(address: usize) -> Option<HandleId> {
+        kept::known_at(address, Type::Handle).map(HandleId)
+    }
+
+    /// The handle with this id, unless Samba has freed it.
+    pub(crate) fn of(id: HandleId, _: &'a Scope) -> Option<Self> {
+        kept::resolve(id.0, Type::Handle).map(|fsp| Self(fsp.cast(), PhantomData))
     }
 
     fn get<T>(self, member: impl FnOnce(&FspStart) -> T) -> T {
@@ -606,7 +598,7 @@ impl<'a> Fsp<'a> {
     }
 
     /// Attaches `value` to this handle, so that it is dropped when Samba frees the handle.
-    pub(crate) fn keep<T>(self, value: T) {
+    pub(crate) fn keep<T: 'static>(self, value: T) {
         // SAFETY: Samba allocates handles with talloc.
         unsafe { tevent::keep(self.0.as_ptr().cast(), value) };
     }
@@ -843,7 +835,7 @@ real! {
     fn file_free(request: Opaque, fsp: Fsp) -> ();
     fn close_file_free(request: Opaque, fsp: &mut Option<Fsp>, how: Close) -> Status;
     fn smbXsrv_open_close(open: Opaque, now: u64) -> Status;
-    fn aio_add_req_to_fsp(fsp: Fsp, request: Request) -> ();
+    fn aio_add_req_to_fsp(fsp: Fsp, request: RawRequest) -> ();
     fn chdir_current_service(conn: Conn) -> bool;
     fn change_to_user_and_service_by_fsp(fsp: Fsp) -> bool;
     fn become_root() -> ();

@@ -7,22 +7,30 @@ use std::ffi::{CStr, c_char, c_int, c_void};
 use std::ptr::{self, NonNull};
 use std::time::{Duration, SystemTime};
 
+use shim_core::RequestId;
+
+use super::kept::{self, Type};
 use super::status::Status;
 use super::{Opaque, real};
 
 /// The string that this library passes as the name and the source location of its allocations. It appears in
 /// Samba's reports.
-const NAME: *const c_char = c"holdfast".as_ptr();
+const OWN: &CStr = c"holdfast";
+const NAME: *const c_char = OWN.as_ptr();
 
 /// A `struct tevent_context`: an event loop.
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Events(NonNull<c_void>);
 
-/// A `struct tevent_req` that is not freed yet.
+/// A `struct tevent_req`, which Samba may have freed.
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Request(NonNull<c_void>);
+pub(crate) struct RawRequest(NonNull<c_void>);
+
+/// A request that the shim remembers. Once Samba has freed it, its methods do nothing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Request(pub(crate) RequestId);
 
 /// A talloc stack frame. Dropping it frees everything allocated in it. Frames must be dropped in the reverse
 /// order of their creation.
@@ -35,17 +43,21 @@ type TimerHandler = extern "C" fn(Opaque, Opaque, libc::timeval, Opaque);
 type DescriptorHandler = extern "C" fn(Opaque, Opaque, u16, Opaque);
 
 real! {
-    fn _tevent_req_done(req: Request, location: *const c_char) -> ();
-    fn _tevent_req_nterror(req: Request, status: Status, location: *const c_char) -> bool;
+    fn _tevent_req_done(req: RawRequest, location: *const c_char) -> ();
+    fn _tevent_req_nterror(req: RawRequest, status: Status, location: *const c_char) -> bool;
     fn _tevent_req_create(
         parent: Opaque, state: *mut Opaque, len: usize, name: *const c_char, location: *const c_char
-    ) -> Option<Request>;
-    fn tevent_req_post(req: Request, events: Events) -> Request;
-    fn tevent_req_defer_callback(req: Request, events: Events) -> ();
-    fn tevent_req_is_in_progress(req: Request) -> bool;
-    fn _tevent_req_data(req: Request) -> Opaque;
-    fn _tevent_req_callback_data(req: Request) -> Opaque;
-    fn tevent_req_set_callback(req: Request, callback: extern "C" fn(Request), data: Opaque) -> ();
+    ) -> Option<RawRequest>;
+    fn __tevent_req_create(
+        parent: Opaque, state: *mut Opaque, len: usize, name: *const c_char, function: *const c_char,
+        location: *const c_char
+    ) -> Option<RawRequest>, if |_| false;
+    fn tevent_req_post(req: RawRequest, events: Events) -> RawRequest;
+    fn tevent_req_defer_callback(req: RawRequest, events: Events) -> ();
+    fn tevent_req_is_in_progress(req: RawRequest) -> bool;
+    fn _tevent_req_data(req: RawRequest) -> Opaque;
+    fn _tevent_req_callback_data(req: RawRequest) -> Opaque;
+    fn tevent_req_set_callback(req: RawRequest, callback: extern "C" fn(RawRequest), data: Opaque) -> ();
     fn _tevent_add_timer(
         events: Events, parent: Opaque, at: libc::timeval, handler: TimerHandler, data: Opaque,
         name: *const c_char, location: *const c_char
@@ -57,6 +69,7 @@ real! {
     fn global_event_context() -> Option<Events>;
     fn talloc_named_const(parent: Opaque, len: usize, name: *const c_char) -> Opaque;
     fn talloc_get_name(memory: Opaque) -> *const c_char;
+    fn talloc_parent(memory: Opaque) -> Opaque;
     fn talloc_get_size(memory: Opaque) -> usize;
     fn _talloc_set_destructor(memory: Opaque, destructor: extern "C" fn(Opaque) -> c_int) -> ();
     fn _talloc_stackframe(location: *const c_char) -> Opaque;
@@ -64,12 +77,12 @@ real! {
 }
 
 /// Moves `value` into a talloc child of `parent`, so that it is dropped when `parent` is freed. Returns the
-/// value's new address, or `None` if there is not enough memory.
+/// value's new address. Like any allocation of Rust, it aborts the process if there is not enough memory.
 ///
 /// # Safety
 ///
 /// `parent` is a talloc allocation.
-pub(super) unsafe fn keep<T>(parent: Opaque, value: T) -> Option<NonNull<T>> {
+pub(super) unsafe fn keep<T>(parent: Opaque, value: T) -> NonNull<T> {
     extern "C" fn destructor<T>(memory: Opaque) -> c_int {
         // SAFETY: `keep` has written the value, and talloc calls this destructor once.
         unsafe { memory.cast::<T>().drop_in_place() };
@@ -77,10 +90,11 @@ pub(super) unsafe fn keep<T>(parent: Opaque, value: T) -> Option<NonNull<T>> {
     }
     // SAFETY: talloc returns memory of this length, with the alignment of malloc.
     unsafe {
-        let memory = NonNull::new(talloc_named_const(parent, size_of::<T>(), NAME))?;
+        let memory = NonNull::new(talloc_named_const(parent, size_of::<T>(), NAME));
+        let memory = memory.unwrap_or_else(|| std::alloc::handle_alloc_error(std::alloc::Layout::new::<T>()));
         memory.cast::<T>().write(value);
         _talloc_set_destructor(memory.as_ptr(), destructor::<T>);
-        Some(memory.cast())
+        memory.cast()
     }
 }
 
@@ -138,10 +152,14 @@ impl Events {
     }
 }
 
-impl Request {
-    /// Creates a request with this state, as a talloc child of `parent`, which may be null. Returns `None` if
-    /// there is not enough memory.
-    pub(crate) fn new<State: Copy>(parent: Opaque, state: State) -> Option<Self> {
+/// Each unsafe method requires that the request exists.
+impl RawRequest {
+    /// Creates a request with this state. Returns `None` if there is not enough memory.
+    ///
+    /// # Safety
+    ///
+    /// `parent` is null or a talloc allocation.
+    pub(crate) unsafe fn new<State: Copy>(parent: Opaque, state: State) -> Option<Self> {
         let mut memory = ptr::null_mut();
         // SAFETY: talloc returns memory of this length, with the alignment of malloc.
         unsafe {
@@ -156,30 +174,30 @@ impl Request {
         self.0.as_ptr()
     }
 
-    /// The address of the request's state.
-    pub(crate) fn state<State>(self) -> *mut State {
+    /// The address of the request's state. Null once its result has been received.
+    pub(crate) unsafe fn state<State>(self) -> *mut State {
         // SAFETY: the request exists.
         unsafe { _tevent_req_data(self) }.cast()
     }
 
-    /// The C type of the request's state, such as `struct smbd_smb2_write_state`. The type identifies the
-    /// operation.
-    pub(crate) fn kind(self) -> &'static CStr {
-        let state = self.state::<c_void>();
-        // SAFETY: libtevent uses a string constant as the talloc name of the state.
-        if state.is_null() { c"" } else { unsafe { CStr::from_ptr(talloc_get_name(state)) } }
+    /// The C type of the request's state, such as `struct smbd_smb2_write_state`.
+    pub(crate) unsafe fn type_name(self) -> &'static CStr {
+        // SAFETY: the request exists. libtevent uses a string constant as the talloc name of the state.
+        unsafe {
+            let state = self.state::<c_void>();
+            if state.is_null() { c"" } else { CStr::from_ptr(talloc_get_name(state)) }
+        }
     }
 
-    /// Attaches `value` to the request, so that it is dropped when the request is freed. See [`keep`].
-    pub(crate) fn keep<T>(self, value: T) -> Option<NonNull<T>> {
+    /// Attaches `value` to the request, so that it is dropped when the request is freed.
+    pub(crate) unsafe fn keep<T: 'static>(self, value: T) -> NonNull<T> {
         // SAFETY: the request exists.
         unsafe { keep(self.as_parent(), value) }
     }
 
-    /// Calls `action` when the request is done. If the request is freed first, `action` is dropped. Returns
-    /// `None` if there is not enough memory.
-    pub(crate) fn then<F: FnOnce(Self) + 'static>(self, action: F) -> Option<()> {
-        extern "C" fn callback<F: FnOnce(Request)>(request: Request) {
+    /// Calls `action` when the request is done. If the request is freed first, `action` is dropped.
+    pub(crate) unsafe fn then<F: FnOnce(Self) + 'static>(self, action: F) {
+        extern "C" fn callback<F: FnOnce(RawRequest)>(request: RawRequest) {
             // SAFETY: the code below has set the request's callback data to an `Option<F>`, which lives as
             // long as the request.
             let action = unsafe { (*_tevent_req_callback_data(request).cast::<Option<F>>()).take() };
@@ -187,53 +205,102 @@ impl Request {
                 action(request);
             }
         }
-        let action = self.keep(Some(action))?;
         // SAFETY: the request exists.
-        unsafe { tevent_req_set_callback(self, callback::<F>, action.as_ptr().cast()) };
-        Some(())
+        unsafe { tevent_req_set_callback(self, callback::<F>, self.keep(Some(action)).as_ptr().cast()) };
     }
 
-    /// Completes the request and calls its callback, which usually frees the request.
-    pub(crate) fn done(self) {
+    /// Makes the request one that can be remembered.
+    pub(crate) unsafe fn kept(self) -> Request {
         // SAFETY: the request exists.
-        unsafe { _tevent_req_done(self, NAME) }
+        Request(RequestId(unsafe { kept::id_of(self.0, Type::Request) }))
     }
 
-    /// Makes the event loop run the request's callback, instead of the call that completes the request.
-    pub(crate) fn defer_callback(self, events: Events) {
-        // SAFETY: the request and the loop exist.
-        unsafe { tevent_req_defer_callback(self, events) }
+    /// Frees the request and its talloc children.
+    pub(crate) unsafe fn free(self) {
+        // SAFETY: the request exists.
+        unsafe { _talloc_free(self.as_parent(), NAME) };
+    }
+}
+
+impl Request {
+    /// The remembered requests among the talloc ancestors of `memory`, the nearest first.
+    ///
+    /// # Safety
+    ///
+    /// `memory` is null or a talloc allocation, and nothing is freed while the result is used.
+    pub(crate) unsafe fn above(memory: Opaque) -> impl Iterator<Item = Self> {
+        // SAFETY: the caller upholds this function's safety contract.
+        let parent = |memory: &NonNull<c_void>| NonNull::new(unsafe { talloc_parent(memory.as_ptr()) });
+        let ancestors = std::iter::successors(NonNull::new(memory), parent);
+        ancestors
+            .filter_map(|memory| Some(Self(RequestId(kept::known_at(memory.addr().get(), Type::Request)?))))
+    }
+
+    pub(crate) fn raw(self) -> Option<RawRequest> {
+        kept::resolve(self.0.0, Type::Request).map(RawRequest)
+    }
+
+    /// See [`RawRequest::type_name`].
+    pub(crate) fn type_name(self) -> &'static CStr {
+        // SAFETY: the request exists.
+        self.raw().map_or(c"", |raw| unsafe { raw.type_name() })
+    }
+
+    /// Whether [`RawRequest::new`] has made it.
+    pub(crate) fn is_of_shim(self) -> bool {
+        self.type_name() == OWN
+    }
+
+    pub(crate) fn is_in_progress(self) -> bool {
+        // SAFETY: the request exists.
+        self.raw().is_some_and(|raw| unsafe { tevent_req_is_in_progress(raw) })
     }
 
     /// Whether the function that made the request has returned it to a caller that waits for it.
     pub(crate) fn has_callback(self) -> bool {
         // SAFETY: the request exists.
-        !unsafe { _tevent_req_callback_data(self) }.is_null()
+        self.raw().is_some_and(|raw| !unsafe { _tevent_req_callback_data(raw) }.is_null())
     }
 
-    /// The first `count` words of the request's state, or fewer if the state is shorter.
-    pub(crate) fn first_words(self, count: usize) -> impl Iterator<Item = Opaque> {
-        let state = self.state::<Opaque>();
-        // SAFETY: the state is a talloc allocation, which libtevent has filled with zeros.
-        let count = count.min(unsafe { talloc_get_size(state.cast()) } / size_of::<Opaque>());
-        // SAFETY: these words are within the state.
-        (0..count).map(move |at| unsafe { state.add(at).read() })
+    /// The word with this index in the request's state, if the state is so long.
+    pub(crate) fn word(self, at: usize) -> Option<Opaque> {
+        // SAFETY: the state is null or a talloc allocation, which libtevent has filled with zeros.
+        unsafe {
+            let state = self.raw()?.state::<Opaque>();
+            (at < talloc_get_size(state.cast()) / size_of::<Opaque>()).then(|| state.add(at).read())
+        }
     }
 
-    /// Completes the request with an error.
-    pub(crate) fn fail(self, status: Status) {
-        // SAFETY: the request exists.
-        unsafe { _tevent_req_nterror(self, status, NAME) };
+    /// Completes the request with a status. Its callback runs in the event loop, so nothing is freed yet.
+    pub(crate) fn complete_later(self, status: Status) {
+        if let Some((raw, events)) = self.raw().zip(Events::main()) {
+            // SAFETY: the request and the loop exist, and the callback does not run.
+            unsafe {
+                tevent_req_defer_callback(raw, events);
+                self.complete(status);
+            }
+        }
     }
 
-    /// Frees the request and its talloc children.
+    /// Completes the request with a status, and runs its callback.
     ///
     /// # Safety
     ///
-    /// Neither the request nor any of its talloc children is used afterwards.
-    pub(crate) unsafe fn free(self) {
-        // SAFETY: the caller upholds this function's safety contract.
-        unsafe { _talloc_free(self.as_parent(), NAME) };
+    /// The callback may free any handle or tree connect, so the caller uses none afterwards.
+    pub(crate) unsafe fn complete(self, status: Status) {
+        let Some(raw) = self.raw() else { return };
+        // SAFETY: the request exists.
+        unsafe {
+            if !_tevent_req_nterror(raw, status, NAME) {
+                _tevent_req_done(raw, NAME);
+            }
+        }
+    }
+
+    /// Makes sure that the request's present callback never runs.
+    pub(crate) fn abandon(self) {
+        // SAFETY: the request exists.
+        self.raw().into_iter().for_each(|raw| unsafe { raw.then(|_| ()) });
     }
 }
 

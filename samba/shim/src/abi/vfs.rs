@@ -13,7 +13,7 @@ use std::ptr::{self, NonNull};
 
 use super::smbd::{Conn, FileId, FileTimes, Fsp, Name, Stat};
 use super::status::{SUCCESS, Status};
-use super::tevent::{Events, Frame, Request};
+use super::tevent::{Events, Frame, RawRequest};
 use super::{Opaque, real};
 
 /// The type of an argument that the shim forwards without interpreting it: a pointer, or an integer no wider
@@ -116,9 +116,10 @@ thread_local! {
 /// A stub for a VFS operation. `place_of` fills a VFS table with these stubs to find out which slot Samba
 /// calls for an operation. `HITS` is true for the stubs in the slots being tested. The stub returns a dummy
 /// request, in case the operation is asynchronous.
-extern "C" fn probe<const HITS: bool>() -> Option<Request> {
+extern "C" fn probe<const HITS: bool>() -> Option<RawRequest> {
     IS_HIT.set(HITS);
-    Request::new(PARENT.get(), 0_u8)
+    // SAFETY: the parent is the frame of the probe.
+    unsafe { RawRequest::new(PARENT.get(), 0_u8) }
 }
 
 extern "C" fn file_id_probe<const HITS: bool>() -> FileId {
@@ -245,10 +246,10 @@ real! {
     ) -> Status;
     fn smb_vfs_call_pwrite_send(
         handle: Handle, parent: Opaque, events: Events, fsp: Fsp, data: Word, len: Word, offset: Word
-    ) -> Option<Request>;
-    fn smb_vfs_call_pwrite_recv or SMB_VFS_PWRITE_RECV(request: Request, state: &mut AioState) -> isize;
-    fn smb_vfs_call_fsync_send(handle: Handle, parent: Opaque, events: Events, fsp: Fsp) -> Option<Request>;
-    fn smb_vfs_call_fsync_recv or SMB_VFS_FSYNC_RECV(request: Request, state: &mut AioState) -> c_int;
+    ) -> Option<RawRequest>;
+    fn smb_vfs_call_pwrite_recv or SMB_VFS_PWRITE_RECV(request: RawRequest, state: &mut AioState) -> isize;
+    fn smb_vfs_call_fsync_send(handle: Handle, parent: Opaque, events: Events, fsp: Fsp) -> Option<RawRequest>;
+    fn smb_vfs_call_fsync_recv or SMB_VFS_FSYNC_RECV(request: RawRequest, state: &mut AioState) -> c_int;
     fn smb_vfs_call_fntimes(handle: Handle, fsp: Fsp, times: *const FileTimes) -> c_int;
     fn smb_vfs_call_renameat(
         handle: Handle, from_directory: Fsp, from: Name, to_directory: Fsp, to: Name, how_since_4_22: Word

@@ -3,13 +3,9 @@
 //! A *report* is a request whose reply does not decide what Samba does next. Reports wait in a queue, and are
 //! sent one at a time from the event loop.
 //!
-//! # What must stay true
-//!
-//! - The sidecar gets all requests in the order in which they were made. So a request for which the process
-//!   waits first calls [`finish`].
-//! - A response that depends on a report leaves after the commit of that report ([`keep_for`]).
+//! The sidecar gets all requests in the order in which they were made. So a request for which the process
+//! waits first calls [`finish`].
 
-use std::any::Any;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::mem::{self, ManuallyDrop};
@@ -21,18 +17,13 @@ use super::Encoded;
 use crate::abi::tevent::{Events, Watch};
 
 pub(super) struct Report {
-    /// The key of the file that the report is about.
-    pub(super) file: [u8; 24],
-    /// Whether the cluster learns of an open through it.
-    pub(super) is_new_open: bool,
     pub(super) request: Encoded,
     pub(super) on_reply: Box<dyn FnOnce(Option<Reply>)>,
 }
 
 #[derive(Default)]
 struct Outbox {
-    /// The reports, each with the values that are dropped after its reply.
-    queue: VecDeque<(Report, Vec<Box<dyn Any>>)>,
+    queue: VecDeque<Report>,
     /// Set while the first report is in flight. The watch must be dropped before its descriptor.
     awaited: Option<(Watch, OwnedFd)>,
 }
@@ -46,7 +37,7 @@ fn outbox<R>(action: impl FnOnce(&mut Outbox) -> R) -> R {
     OUTBOX.with(|outbox| action(&mut outbox.borrow_mut()))
 }
 
-/// Runs in a forked child. The reports, their responses and the event loop belong to its parent.
+/// Runs in a forked child. The reports and the event loop belong to its parent.
 pub(super) fn disinherit() {
     let inherited = OUTBOX.with(|outbox| outbox.try_borrow_mut().map(|mut it| mem::take(&mut *it)));
     let Outbox { queue, awaited } = inherited.unwrap_or_default();
@@ -54,25 +45,8 @@ pub(super) fn disinherit() {
 }
 
 pub(super) fn push(report: Report) {
-    outbox(|outbox| outbox.queue.push_back((report, Vec::new())));
+    outbox(|outbox| outbox.queue.push_back(report));
     start_next();
-}
-
-/// Drops `value` when all reports so far about the file with this key are committed.
-pub(crate) fn keep_for(file: &[u8], value: impl Any) {
-    let unneeded = outbox(|outbox| match outbox.queue.iter_mut().rfind(|(report, _)| report.file == file) {
-        Some((_, kept)) => {
-            kept.push(Box::new(value));
-            None
-        }
-        None => Some(value),
-    });
-    drop(unneeded);
-}
-
-/// Whether the cluster has yet to confirm a new open of a file whose key `is_wanted` accepts.
-pub(super) fn has_new_open(is_wanted: impl Fn(&[u8]) -> bool) -> bool {
-    outbox(|outbox| outbox.queue.iter().any(|(report, _)| report.is_new_open && is_wanted(&report.file)))
 }
 
 /// Whether all reports are committed.
@@ -91,14 +65,14 @@ fn finish_first() -> bool {
         outbox.awaited = None;
         outbox.queue.pop_front()
     });
-    let Some((Report { request, on_reply, .. }, _kept)) = first else { return false };
+    let Some(Report { request, on_reply }) = first else { return false };
     on_reply(request.reply());
     true
 }
 
 fn start_next() {
     let is_started = |outbox: &mut Outbox| {
-        if let (Some((report, _)), None) = (outbox.queue.front(), &outbox.awaited) {
+        if let (Some(report), None) = (outbox.queue.front(), &outbox.awaited) {
             let socket = report.request.start()?;
             outbox.awaited = Some((Events::main()?.when_readable(socket.as_raw_fd(), on_readable)?, socket));
         }

@@ -4,42 +4,33 @@
 //! attributes in an extended attribute. Then one change is counted twice, which is harmless.
 
 use std::ffi::{CString, c_int};
-use std::rc::Rc;
 
-use shim_core::{Change, Errno, Wait};
+use shim_core::{Event, Operation, Verdict};
 use shim_protocol::Database;
 
-use super::driver::{self, Changing};
-use super::pending::{Hold, Response};
-use super::{depot, files, lookups, stamp, sticky_time, sync, tree_connect};
-use crate::abi::smbd::{FileId, FileTimes, Flag, Fsp, Name, TIME_OMITTED};
+use super::changing::Changing;
+use super::requests::{self, Outcome};
+use super::{depot, driver, stamp, sticky_time, sync, tree_connect};
+use crate::abi::kept::Scope;
+use crate::abi::smbd::{FileTimes, Flag, Fsp, Name, TIME_OMITTED};
 use crate::abi::status::Status;
-use crate::abi::tevent::{Events, Request};
+use crate::abi::tevent::{Events, RawRequest, Request};
 use crate::abi::vfs::{self, AioState, Handle, Table, Word};
-use crate::abi::{Opaque, databases, keeping_errno, real, release, set_errno};
-use crate::connection::deferred;
+use crate::abi::{Opaque, databases, real, release, set_errno};
 use crate::self_fence;
 use crate::self_fence::pause::WriteInFlight;
-
-/// The state of an asynchronous operation of this module.
-#[derive(Clone, Copy, Default)]
-struct Outcome {
-    /// The return value of the operation, which is -1 after an error.
-    result: isize,
-    aio: AioState,
-}
 
 /// Defines the VFS operations that only need to call the next module inside `change_handle`. In each argument
 /// list, `;` marks the position of the file handle, `fsp`.
 macro_rules! operations {
-    ($($change:ident: $name:ident = $next:ident($($before:ident),* ; $($after:ident),*) -> $result:ty;)*) => {
+    ($($operation:ident: $name:ident = $next:ident($($before:ident),* ; $($after:ident),*) -> $result:ty;)*) => {
         real! {
             $(fn $next(handle: Handle, $($before: Word,)* fsp: Fsp $(, $after: Word)*) -> $result;)*
         }
 
         $(unsafe extern "C" fn $name(handle: Handle, $($before: Word,)* fsp: Fsp $(, $after: Word)*) -> $result {
             // SAFETY: the caller's arguments are passed through.
-            change_handle(fsp, Change::$change, || unsafe { $next(handle.next(), $($before,)* fsp $(, $after)*) })
+            change_handle(fsp, Operation::$operation, || unsafe { $next(handle.next(), $($before,)* fsp $(, $after)*) })
         })*
 
         fn add_simple_ones(table: &mut Table) -> Option<()> {
@@ -50,18 +41,18 @@ macro_rules! operations {
 }
 
 operations! {
-    Data: pwrite = smb_vfs_call_pwrite(; data, len, offset) -> isize;
-    Data: recvfile = smb_vfs_call_recvfile(socket; offset, len) -> isize;
-    Data: ftruncate = smb_vfs_call_ftruncate(; len) -> c_int;
-    Data: fallocate = smb_vfs_call_fallocate(; mode, offset, len) -> c_int;
-    Metadata: fchmod = smb_vfs_call_fchmod(; mode) -> c_int;
-    Metadata: fchown = smb_vfs_call_fchown(; uid, gid) -> c_int;
-    Metadata: fsetxattr = smb_vfs_call_fsetxattr(; name, value, len, flags) -> c_int;
-    Metadata: fremovexattr = smb_vfs_call_fremovexattr(; name) -> c_int;
-    Metadata: fset_dos_attributes = smb_vfs_call_fset_dos_attributes(; attributes) -> Status;
-    Metadata: fset_nt_acl = smb_vfs_call_fset_nt_acl(; parts, descriptor) -> Status;
-    Metadata: sys_acl_set_fd = smb_vfs_call_sys_acl_set_fd(; kind, acl) -> c_int;
-    Metadata: set_compression = smb_vfs_call_set_compression(parent; format) -> Status;
+    Write: pwrite = smb_vfs_call_pwrite(; data, len, offset) -> isize;
+    Write: recvfile = smb_vfs_call_recvfile(socket; offset, len) -> isize;
+    Resize: ftruncate = smb_vfs_call_ftruncate(; len) -> c_int;
+    Resize: fallocate = smb_vfs_call_fallocate(; mode, offset, len) -> c_int;
+    SetMetadata: fchmod = smb_vfs_call_fchmod(; mode) -> c_int;
+    SetMetadata: fchown = smb_vfs_call_fchown(; uid, gid) -> c_int;
+    SetMetadata: fsetxattr = smb_vfs_call_fsetxattr(; name, value, len, flags) -> c_int;
+    SetMetadata: fremovexattr = smb_vfs_call_fremovexattr(; name) -> c_int;
+    SetMetadata: fset_dos_attributes = smb_vfs_call_fset_dos_attributes(; attributes) -> Status;
+    SetMetadata: fset_nt_acl = smb_vfs_call_fset_nt_acl(; parts, descriptor) -> Status;
+    SetMetadata: sys_acl_set_fd = smb_vfs_call_sys_acl_set_fd(; kind, acl) -> c_int;
+    SetMetadata: set_compression = smb_vfs_call_set_compression(parent; format) -> Status;
 }
 
 real! {
@@ -69,9 +60,9 @@ real! {
     fn smb_vfs_call_rename_stream(handle: Handle, fsp: Fsp, to: Word, replaces: Word) -> c_int,
         if |release| release.renames_streams;
     fn smb_vfs_call_offload_write_send(
-        handle: Handle, parent: Word, events: Word, fsctl: Word, token: Word, token_offset: Word, fsp: Fsp,
-        offset: Word, len: Word
-    ) -> Option<Request>;
+        handle: Handle, parent: Opaque, events: Word, fsctl: Word, token: Word, token_offset: Word,
+        fsp: Fsp, offset: Word, len: Word
+    ) -> Option<RawRequest>;
 }
 
 /// Adds all operations that change a file. Returns `None` if Samba lacks one of them.
@@ -89,27 +80,22 @@ pub(super) fn add_to(table: &mut Table) -> Option<()> {
     add_simple_ones(table)
 }
 
-/// Begins a change through `fsp`. A change to a named stream counts as a metadata change to its base file.
-/// Returns `None` unless `fsp` belongs to a client's tree connect.
-fn begin_change(fsp: Fsp, change: Change) -> Option<Changing> {
+/// Begins a change through `fsp`. Returns `None` unless `fsp` belongs to a client's tree connect.
+fn begin_change(fsp: Fsp, operation: Operation, request: Option<Request>) -> Option<Changing> {
     if !tree_connect::serves_files(fsp.conn()) || self_fence::is_passive() {
         return None;
     }
-    let (file, change) = match fsp.base() {
-        Some(base) => (base.file_id(), if change == Change::Data { Change::Metadata } else { change }),
-        None => (fsp.file_id(), change),
-    };
-    if change == Change::Data {
+    if matches!(operation, Operation::Write | Operation::Resize) && fsp.base().is_none() {
         sticky_time::before_write(fsp);
     }
-    files::note_change(fsp, file);
-    Some(Changing::begin(fsp.conn(), file, change))
+    let file = fsp.base().unwrap_or(fsp).file_id();
+    Some(Changing::begin(fsp.conn(), file, Some(driver::introduce(fsp)), operation, request))
 }
 
-fn change_handle<R>(fsp: Fsp, change: Change, operation: impl FnOnce() -> R) -> R {
-    let changing = begin_change(fsp, change);
-    let result = operation();
-    keeping_errno(|| changing.map(Changing::end));
+fn change_handle<R>(fsp: Fsp, operation: Operation, call: impl FnOnce() -> R) -> R {
+    let changing = begin_change(fsp, operation, requests::current());
+    let result = call();
+    changing.into_iter().for_each(Changing::end);
     result
 }
 
@@ -128,16 +114,18 @@ fn change_entry(directory: Fsp, name: Name, to: Option<Fsp>, operation: impl FnO
         return operation();
     }
     let file = conn.file_id(&stat);
-    let changing = match to.is_none() && name.stream().is_none() {
-        true => Changing::begin_unlink(conn, file),
-        false => Changing::begin(conn, file, Change::Metadata),
+    let kind = match (to, name.stream()) {
+        (Some(_), _) => Operation::Link,
+        (None, Some(_)) => Operation::SetMetadata,
+        (None, None) => Operation::Unlink,
     };
-    to.into_iter().chain([directory]).for_each(|directory| _ = sync::note_directory(directory));
+    let changing = Changing::begin(conn, file, None, kind, requests::current());
+    for directory in to.into_iter().chain([directory]) {
+        driver::run(Event::NamesChange(sync::id_of_directory(directory)));
+    }
     let result = operation();
-    keeping_errno(|| {
-        driver::directory_changes(file, directory);
-        changing.end();
-    });
+    changing.has_changed_entry(directory, to);
+    changing.end();
     result
 }
 
@@ -145,18 +133,14 @@ unsafe extern "C" fn fntimes(handle: Handle, fsp: Fsp, times: &FileTimes) -> c_i
     if repeats_synced_time(fsp, times) {
         return 0;
     }
-    // Decide whether this call is Samba's automatic update of the write time, or a change by the client.
-    // Samba's update sets no other timestamp. Once the client has set the write time explicitly (a "sticky"
-    // time), Samba stops its updates, and only sets that time again when the client disconnects.
-    let is_of_samba =
-        (!files::has_sticky_time(fsp) || files::is_disconnecting(fsp)) && sets_only_write_time(times);
-    let change = if is_of_samba { Change::Incidental } else { Change::Metadata };
+    let operation =
+        if sets_only_write_time(times) { Operation::SetWriteTime } else { Operation::SetMetadata };
     // Pass a copy of `times`, because Samba's default module fills in the omitted timestamps. If the call is
     // refused, Samba repeats it as root with the same structure. With the timestamps filled in, we would
     // mistake that second call for a change by the client.
     let mut copy = FileTimes { ..*times };
     // SAFETY: the caller's arguments are passed through.
-    change_handle(fsp, change, || unsafe { vfs::smb_vfs_call_fntimes(handle.next(), fsp, &raw mut copy) })
+    change_handle(fsp, operation, || unsafe { vfs::smb_vfs_call_fntimes(handle.next(), fsp, &raw mut copy) })
 }
 
 fn sets_only_write_time(times: &FileTimes) -> bool {
@@ -170,7 +154,7 @@ fn repeats_synced_time(fsp: Fsp, times: &FileTimes) -> bool {
     let time_ns = stamp::nanoseconds(times.mtime.tv_sec, times.mtime.tv_nsec);
     fsp.has(Flag::Closing)
         && sets_only_write_time(times)
-        && driver::is_synced(fsp.file_id())
+        && driver::query(|process| process.is_synced(fsp.file_id()))
         && stamp::of(fsp).is_some_and(|found| found.stamp.write_time_ns == time_ns)
 }
 
@@ -195,13 +179,16 @@ unsafe extern "C" fn renameat(
     }
     super::deletion::before_open(from_in.conn());
     if from.stat().mode & libc::S_IFMT == libc::S_IFDIR {
-        lookups::directory_moves_to(to.path());
+        driver::run(Event::DirectoryMovesTo(to.path()));
     }
-    // Remember the file, so that the record changes of this rename can be reported to the sidecar together.
-    // Only the end of a SET_INFO clears `RENAMED`, so we must be sure that this request is a SET_INFO.
-    // `is_exclusive` ensures that: Samba renames a file with such an open in no other request.
+    // The record changes of the rename can be reported together if no other client can be affected. Samba
+    // renames a file with such an open only in a SET_INFO, whose end sends the report.
+    let is_exclusive = |file: &_| {
+        let only_open = driver::query(|process| process.only_open(*file));
+        only_open.is_some_and(|handle| Fsp::of(handle, &Scope::new()).is_some_and(Fsp::has_write_caching))
+    };
     let file = (from.stat().nlink != 0).then(|| from_in.conn().file_id(&from.stat()));
-    files::RENAMED.set(file.filter(|file| files::is_exclusive(*file)));
+    driver::run(Event::Renames(file.filter(is_exclusive)));
     // SAFETY: the caller's arguments are passed through.
     change_entry(from_in, from, Some(to_in), || unsafe {
         vfs::smb_vfs_call_renameat(handle.next(), from_in, from, to_in, to, how)
@@ -212,7 +199,7 @@ unsafe extern "C" fn rename_stream(handle: Handle, fsp: Fsp, to: Word, replaces:
     // SAFETY: the caller's arguments are passed through.
     let rename = || unsafe { smb_vfs_call_rename_stream(handle.next(), fsp, to, replaces) };
     let base = || fsp.base().map(Fsp::file_id);
-    change_handle(fsp, Change::Metadata, || depot::change_names(fsp.conn(), base, rename))
+    change_handle(fsp, Operation::SetMetadata, || depot::change_names(fsp.conn(), base, rename))
 }
 
 unsafe extern "C" fn linkat(
@@ -247,7 +234,7 @@ unsafe extern "C" fn unlinkat(handle: Handle, directory: Fsp, name: Name, flags:
 /// users' disconnected opens.
 unsafe extern "C" fn offload_write_send(
     handle: Handle,
-    parent: Word,
+    parent: Opaque,
     events: Word,
     fsctl: Word,
     token: Word,
@@ -255,13 +242,18 @@ unsafe extern "C" fn offload_write_send(
     fsp: Fsp,
     offset: Word,
     len: Word,
-) -> Option<Request> {
+) -> Option<RawRequest> {
     let next = handle.next();
     // SAFETY: the caller's arguments are passed through.
     let copy = || unsafe {
         smb_vfs_call_offload_write_send(next, parent, events, fsctl, token, token_offset, fsp, offset, len)
     };
-    if fsp.has(Flag::CanWrite) { change_handle(fsp, Change::Data, copy) } else { copy() }
+    // SAFETY: `parent` is a talloc allocation.
+    let of = unsafe { requests::of_operation(parent) };
+    let changing = fsp.has(Flag::CanWrite).then(|| begin_change(fsp, Operation::Write, of)).flatten();
+    let request = copy();
+    changing.into_iter().for_each(Changing::end);
+    request
 }
 
 /// In a Samba cluster, breaks the read leases of a file before an asynchronous write begins.
@@ -287,80 +279,83 @@ unsafe extern "C" fn pwrite_send(
     data: Word,
     len: Word,
     offset: Word,
-) -> Option<Request> {
-    let request = Request::new(parent, Outcome::default())?;
+) -> Option<RawRequest> {
+    // SAFETY: `parent` is a talloc allocation.
+    let (raw, of) = unsafe { (RawRequest::new(parent, Outcome::default())?, requests::of_operation(parent)) };
     // The announcement comes first. It marks the opens of all readers, so their breaks need no commits.
-    let changing = begin_change(fsp, Change::Data);
+    let changing = begin_change(fsp, Operation::Write, of);
     break_read_leases(fsp);
     // These writes do not go through the C library, where the self-fence would see them.
     let in_flight = (fsp.conn().bypasses_kernel() || sync::needs_main_loop(fsp)).then(WriteInFlight::begin);
-    // SAFETY: the caller's arguments are passed through.
-    let write = unsafe {
-        vfs::smb_vfs_call_pwrite_send(handle.next(), request.as_parent(), events, fsp, data, len, offset)
-    }?;
-    write.then(move |write| {
-        let mut aio = AioState::default();
-        // SAFETY: the request has ended.
-        let result = unsafe { vfs::smb_vfs_call_pwrite_recv(write, &mut aio) };
-        drop(in_flight);
-        changing.into_iter().for_each(Changing::end_async);
-        complete(request, Outcome { result, aio });
-    })?;
-    Some(request)
+    // SAFETY: the caller's arguments are passed through. The write has ended when its callback runs, which
+    // borrows no handle.
+    unsafe {
+        let request = raw.kept();
+        let write =
+            vfs::smb_vfs_call_pwrite_send(handle.next(), raw.as_parent(), events, fsp, data, len, offset)?;
+        write.then(move |write| {
+            let mut aio = AioState::default();
+            let result = vfs::smb_vfs_call_pwrite_recv(write, &mut aio);
+            requests::edit_outcome(request, |outcome| *outcome = Outcome { result, aio });
+            drop(in_flight);
+            let verdict = match changing {
+                Some(changing) if Events::main() == Some(events) => changing.end_write(request),
+                // No held request would ever be completed in another event loop.
+                other => other.map(Changing::end).and(None),
+            };
+            match verdict {
+                Some(Verdict::Waits) => {}
+                Some(Verdict::Fails(error)) => requests::complete_later(request, Some(error)),
+                _ => requests::resume(request, of),
+            }
+        });
+    }
+    Some(raw)
 }
 
 /// Handles a client's FLUSH, or the sync that Samba makes for a write-through WRITE.
-unsafe extern "C" fn fsync_send(handle: Handle, parent: Opaque, events: Events, fsp: Fsp) -> Option<Request> {
-    let request = Request::new(parent, Outcome::default())?;
-    let file = files::handle_at(fsp.address()).map(|(_, file)| file).filter(|_| !sync::is_own());
-    let is_protected =
-        |file: &FileId| files::with(*file, |it| it.is_strict() || !it.opens.is_empty()) == Some(true);
-    // Samba's blocking sync has an event loop of its own, in which no sync of the machine would end.
-    if let Some(file) = file.filter(|file| is_protected(file) && Events::main() == Some(events)) {
-        return flush(request, fsp, file);
+unsafe extern "C" fn fsync_send(
+    handle: Handle,
+    parent: Opaque,
+    events: Events,
+    fsp: Fsp,
+) -> Option<RawRequest> {
+    // SAFETY: `parent` is a talloc allocation.
+    let (raw, request) = unsafe { RawRequest::new(parent, Outcome::default()).map(|raw| (raw, raw.kept()))? };
+    let known = driver::known(fsp).filter(|_| !sync::is_own());
+    let file = known.and_then(|handle| driver::query(|process| process.file_of(handle)));
+    // Samba's blocking sync has an event loop of its own, in which no sync of the process would end.
+    if let Some((handle, file)) = known.zip(file)
+        && driver::query(|process| process.protects(file))
+        && Events::main() == Some(events)
+    {
+        let has_write_caching = driver::query(|process| process.is_synced(file)) && fsp.has_write_caching();
+        match driver::run(Event::Flushes { request: request.0, handle, has_write_caching }) {
+            Some(Verdict::Waits) => {}
+            Some(Verdict::Fails(error)) => requests::complete_later(request, Some(error)),
+            _ => requests::complete_later(request, None),
+        }
+        return Some(raw);
     }
-    // SAFETY: the caller's arguments are passed through.
-    let sync = unsafe { vfs::smb_vfs_call_fsync_send(handle.next(), request.as_parent(), events, fsp) }?;
-    sync.then(move |sync| {
-        let mut aio = AioState::default();
-        // SAFETY: the request has ended.
-        let returned = unsafe { vfs::smb_vfs_call_fsync_recv(sync, &mut aio) };
-        file.into_iter().for_each(|file| driver::end_other_sync(file, sync::result_of(returned, aio.error)));
-        complete(request, Outcome { result: returned as isize, aio });
-    })?;
-    Some(request)
-}
-
-/// Completes `request` when the file is synced, and its opens are clean.
-fn flush(request: Request, fsp: Fsp, file: FileId) -> Option<Request> {
-    fn end(request: Request, error: Option<Errno>) {
-        let failed = |error| Outcome { result: -1, aio: AioState { error, duration_ns: 0 } };
-        complete(request, error.map_or_else(Outcome::default, failed));
+    // SAFETY: the caller's arguments are passed through. The sync has ended when its callback runs, which
+    // borrows no handle.
+    unsafe {
+        vfs::smb_vfs_call_fsync_send(handle.next(), raw.as_parent(), events, fsp)?.then(move |sync| {
+            let mut aio = AioState::default();
+            let returned = vfs::smb_vfs_call_fsync_recv(sync, &mut aio);
+            if let Some(file) = file {
+                let result = driver::noted(sync::result_of(returned, aio.error));
+                driver::run(Event::OtherSyncEnded { file, result });
+            }
+            requests::edit_outcome(request, |outcome| *outcome = Outcome { result: returned as isize, aio });
+            requests::resume(request, requests::current());
+        });
     }
-    let hold = Hold::request(request, end)?;
-    // Write caching guarantees that no other node has written to the file.
-    let is_synced = fsp.base().is_none() && driver::is_synced(file) && fsp.has_write_caching();
-    let response = Response::through(fsp);
-    response.awaits_reports.set(true);
-    // A flushed handle must survive the death of this node. A dirty one is replicated when it becomes clean.
-    if !files::is_announced_dirty(file) {
-        deferred::send_for(&file.key());
-    }
-    let wait = if is_synced { Wait::Nothing } else { Wait::NewSync };
-    driver::awaits_writes(file);
-    driver::feed(file, |machine| machine.responds(Rc::clone(&response), wait, true));
-    response.hold(hold);
-    Some(request)
-}
-
-fn complete(request: Request, outcome: Outcome) {
-    // SAFETY: the request exists, and its state is an `Outcome`.
-    unsafe { request.state::<Outcome>().write(outcome) };
-    request.done();
+    Some(raw)
 }
 
 /// Returns the result of [`pwrite_send`] or [`fsync_send`], converted to that operation's return type.
-unsafe extern "C" fn receive<R: TryFrom<isize> + From<i8>>(request: Request, aio: &mut AioState) -> R {
+unsafe extern "C" fn receive<R: TryFrom<isize> + From<i8>>(request: RawRequest, aio: &mut AioState) -> R {
     // SAFETY: the request has completed, and its state is an `Outcome`.
     let outcome = unsafe { request.state::<Outcome>().read() };
     *aio = outcome.aio;

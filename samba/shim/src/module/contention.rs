@@ -3,7 +3,7 @@
 
 use shim_protocol::{Reply, Request, TdbError};
 
-use super::files;
+use super::driver;
 use super::wanted::Wanted;
 use crate::abi::smbd::{self, FileId};
 use crate::abi::status::{self, Status};
@@ -47,7 +47,6 @@ fn may_be_contended(file: FileId) -> bool {
     let Some(page) = self_fence::page() else { return false };
     let key = file.key();
     // Linux often opens a file again that only it has open, which needs no question.
-    let is_own = |known: &mut files::File| known.opens.iter().any(|open| page.may_track_id(open.id));
-    let is_alone = || !page.may_share_file(&key) && files::with(file, is_own) == Some(true);
+    let is_alone = || driver::query(|process| process.has_file_alone(file));
     page.may_delete_file(&key) || (page.may_reserve_file(&key) && !is_alone())
 }

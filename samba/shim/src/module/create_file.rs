@@ -13,20 +13,22 @@
 use std::cell::Cell;
 use std::ffi::{CStr, c_int};
 
+use shim_core::{Event, HandleId, Mode, Opening};
 use shim_protocol::{FileState, Intent};
 
+use super::changing::path_of;
 use super::own_opens::own_opens;
-use super::unsynced::{self, Part};
 use super::wanted::{OPEN, Wanted};
 use super::{
-    closed_files, contention, deletion, depot, driver, evictions, files, files_at_rest, groups, locks,
-    lookups, reclaim, replay, stale_leases, stamp, sticky_time, sync, tree_connect,
+    batch, contention, deletion, depot, driver, durable, evictions, groups, reclaim, replay, requests,
+    stale_leases, stamp, sticky_time, sync, tree_connect,
 };
 use crate::abi::cookie::DurableFlag;
+use crate::abi::kept::Scope;
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Name};
 use crate::abi::status::{SUCCESS, Status, UNEXPECTED_IO_ERROR};
 use crate::abi::vfs::{self, Handle, OpenHow, Word};
-use crate::abi::{Opaque, errno, keeping_errno, set_errno};
+use crate::abi::{Opaque, errno, set_errno};
 use crate::{connection, self_fence};
 
 /// FILE_OPENED and FILE_CREATED, two values of CreateAction (MS-SMB2 2.2.14).
@@ -65,24 +67,33 @@ pub(crate) struct NewOpen {
 #[derive(Clone, Copy)]
 struct PendingOpen {
     id: u32,
-    fsp: Fsp<'static>,
+    handle: HandleId,
     durable: DurableFlag,
 }
 
-thread_local! {
-    /// The handle that the last CREATE returned, if that CREATE made a new file.
-    static CREATOR: Cell<Option<Fsp<'static>>> = const { Cell::new(None) };
-    /// The file of the newest durable open, if the report of that open to the sidecar may be deferred until
-    /// after Samba has responded to the CREATE. Otherwise `None`.
-    static DEFERRABLE: Cell<Option<FileId>> = const { Cell::new(None) };
-    /// The open that most recently became durable.
-    static NEW_OPEN: Cell<Option<NewOpen>> = const { Cell::new(None) };
-    /// The open that the current CREATE has made durable. It is reset when the CREATE ends.
-    static PENDING: Cell<Option<PendingOpen>> = const { Cell::new(None) };
+/// What is known of the current CREATE. Each CREATE begins with a new one.
+#[derive(Clone, Copy, Default)]
+struct Create {
+    new_open: NewOpen,
+    /// Its handle, if it has made a new file.
+    creator: Option<HandleId>,
+    /// The open that it has made durable.
+    pending: Option<PendingOpen>,
     /// Whether Samba is opening a file for a client, other than in a reclaim.
-    static IS_OPENING: Cell<bool> = const { Cell::new(false) };
-    /// The status with which [`openat`] has refused the current open, and for which there is no `errno`.
-    static REFUSAL: Cell<Option<Status>> = const { Cell::new(None) };
+    is_opening: bool,
+    /// The status with which [`openat`] has refused the open, and for which there is no `errno`.
+    refusal: Option<Status>,
+}
+
+thread_local! {
+    static CREATE: Cell<Create> = Cell::default();
+}
+
+fn edit<R>(edit: impl FnOnce(&mut Create) -> R) -> R {
+    let mut create = CREATE.get();
+    let result = edit(&mut create);
+    CREATE.set(create);
+    result
 }
 
 /// Called at the start of a CREATE to record which tree connect the request uses. A VFS operation would be
@@ -94,20 +105,19 @@ pub(super) fn begin_create(conn: Option<Conn>) {
         deletion::before_open(conn);
     }
     let tree_id = conn.filter(|conn| tree_connect::serves_files(*conn)).map_or(0, Conn::tree_id);
-    NEW_OPEN.set(Some(NewOpen { tree_id, ..NewOpen::default() }));
-    PENDING.set(None);
+    CREATE.set(Create { new_open: NewOpen { tree_id, ..NewOpen::default() }, ..Create::default() });
 }
 
 /// Returns the details of the open that most recently became durable. Remembering one open is enough, because
 /// Samba stores the open's record before it handles the next CREATE.
 pub(crate) fn new_open() -> NewOpen {
-    NEW_OPEN.get().unwrap_or_default()
+    CREATE.get().new_open
 }
 
 /// Returns the encoded group SIDs of the user who sent the current CREATE. Returns `None` unless that CREATE
 /// has made its open durable.
 pub(crate) fn groups_of_new_open() -> Option<Vec<u8>> {
-    groups::of_open(PENDING.get()?.fsp)
+    groups::of_open(Fsp::of(CREATE.get().pending?.handle, &Scope::new())?)
 }
 
 /// Returns true if we are certain that Samba has not yet changed anything for the current request. The shim
@@ -120,36 +130,30 @@ pub(crate) fn has_changed_nothing() -> bool {
 
 /// Whether Samba is opening a file for a client, other than in a reclaim.
 pub(crate) fn is_opening() -> bool {
-    IS_OPENING.get()
+    CREATE.get().is_opening
 }
 
 /// Makes `open` non-durable, provided that the current CREATE has just made it durable. Returns false for any
 /// other open.
 pub(crate) fn withhold_durability(open: u32) -> bool {
-    let Some(PendingOpen { id, fsp, durable }) = PENDING.get() else { return false };
+    let Some(PendingOpen { id, handle, durable }) = CREATE.get().pending else { return false };
     // SAFETY: the CREATE has not ended, so its open exists.
     let is_withheld = id == open && unsafe { durable.clear() };
     if is_withheld {
-        files::remove_open(fsp, fsp.file_id());
-        PENDING.set(None);
+        driver::run(Event::Unprotects(handle));
+        edit(|create| create.pending = None);
     }
     is_withheld
 }
 
 /// Whether [`end_create`] has anything to do.
 pub(crate) fn is_in_progress() -> bool {
-    PENDING.get().is_some() || replay::is_announced()
-}
-
-/// If Samba may respond to the current CREATE before its open is replicated, returns the key of the opened
-/// file. Returns `None` if the response has to wait for the replication.
-pub(crate) fn deferrable() -> Option<[u8; 24]> {
-    DEFERRABLE.get().map(|file| file.key())
+    CREATE.get().pending.is_some() || replay::is_announced()
 }
 
 /// Notes the end of a CREATE.
 pub(super) fn end_create() {
-    replay::end_announcement(PENDING.take().is_some());
+    replay::end_announcement(edit(|create| create.pending.take()).is_some());
 }
 
 pub(super) unsafe extern "C" fn create_file(
@@ -190,7 +194,7 @@ pub(super) unsafe extern "C" fn create_file(
     }
     let disposition = if is_made_earlier { OPEN } else { disposition };
     // Save the previous value, because Samba calls this function recursively for the streams of a file.
-    let outer = IS_OPENING.replace(of_client.is_some());
+    let outer = edit(|create| std::mem::replace(&mut create.is_opening, of_client.is_some()));
     let before = name.stat();
     // SAFETY: the caller's arguments are passed through.
     let create = || unsafe {
@@ -223,8 +227,8 @@ pub(super) unsafe extern "C" fn create_file(
     if is_requested {
         replay::after_open();
     }
-    let status = REFUSAL.take().filter(|_| status != SUCCESS).unwrap_or(status);
-    IS_OPENING.set(outer);
+    let status = edit(|create| create.refusal.take()).filter(|_| status != SUCCESS).unwrap_or(status);
+    edit(|create| create.is_opening = outer);
     // SAFETY: Samba sets `result` if the call succeeds.
     let opened = (status == SUCCESS && of_client.is_some()).then(|| unsafe { result.read() }).flatten();
     // SAFETY: `action` is null, or points to a variable of the caller.
@@ -238,15 +242,18 @@ pub(super) unsafe extern "C" fn create_file(
         replay::end_announcement(false);
     }
     if let Some(fsp) = opened.filter(|_| !self_fence::is_passive()) {
-        if action == CREATED {
-            let file = fsp.base().unwrap_or(fsp).file_id();
-            [Part::Inode, Part::Entry].into_iter().for_each(|part| unsynced::note(file, part));
-        } else if before.nlink != 0 {
+        if action != CREATED && before.nlink != 0 {
             evictions::note_change_time(fsp, stamp::nanoseconds(before.ctime.tv_sec, before.ctime.tv_nsec));
         }
-        driver::opened(fsp, action != OPENED);
-        if is_requested {
-            lookups::opened(fsp);
+        let how = match action {
+            OPENED => Opening::Existing,
+            CREATED => Opening::Created,
+            _ => Opening::Overwritten,
+        };
+        let (mode, request) = (driver::mode_in(fsp.conn()), requests::current().and_then(requests::describe));
+        driver::run(Event::Opened { handle: driver::introduce(fsp), mode, how, request });
+        if is_requested && mode == Mode::Strict {
+            driver::run(Event::Reached(path_of(fsp)));
         }
     }
     // SAFETY: `lease` and `contexts_in` are null, or point to Samba's structures.
@@ -256,8 +263,7 @@ pub(super) unsafe extern "C" fn create_file(
     {
         report_not_granted(fsp);
     }
-    // SAFETY: the kept handle is only compared, and never dereferenced.
-    CREATOR.set(creator.map(|fsp| unsafe { fsp.kept() }));
+    edit(|create| create.creator = creator.map(Fsp::id));
     status
 }
 
@@ -270,7 +276,8 @@ fn before_open(handle: Handle, wanted: &Wanted, is_requested: bool) -> Result<bo
     }
     let is_strict = tree_connect::protection(conn).is_some_and(|share| !share.is_relaxed);
     if is_strict && wanted.may_create() && wanted.file().is_none() {
-        sync::note_directory_of(conn, name.path());
+        let directory = sync::id_of(conn, &shim_core::split(name.path()).0);
+        directory.map(Event::NamesChange).and_then(driver::run);
     }
     // A replay comes first, because the open of its first attempt must not count as a conflict.
     let is_made_earlier = is_requested && replay::before_open(handle, wanted);
@@ -340,13 +347,13 @@ pub(super) unsafe extern "C" fn openat(
     how: &OpenHow,
 ) -> c_int {
     if how.flags & libc::O_ACCMODE != libc::O_RDONLY
-        && IS_OPENING.get()
+        && CREATE.get().is_opening
         && let Err(status) = deletion::check_write(fsp)
         && fsp.base().is_none()
     {
         // It is too late to cancel. A deleter cannot see this open yet, and may unlink the file under it. The
         // base file of a stream is open already, and this CREATE may have made it.
-        REFUSAL.set(Some(status));
+        edit(|create| create.refusal = Some(status));
         set_errno(libc::EBUSY);
         return -1;
     }
@@ -357,7 +364,9 @@ pub(super) unsafe extern "C" fn openat(
         None => replay::open_file(fsp, how, open),
     };
     if let Some(directory) = directory.filter(|_| fd == -1 && errno() == libc::ENOENT) {
-        keeping_errno(|| lookups::missed_in(directory));
+        driver::run(Event::Missed(
+            (driver::mode_in(directory.conn()) == Mode::Strict).then(|| path_of(directory)),
+        ));
     }
     fd
 }
@@ -372,8 +381,9 @@ pub(super) unsafe extern "C" fn durable_cookie(
 ) -> Status {
     // SAFETY: the caller's arguments are passed through.
     let status = unsafe { vfs::smb_vfs_call_durable_cookie(handle.next(), fsp, parent, cookie) };
+    let has_created = CREATE.get().creator == Some(fsp.id());
     if status != SUCCESS {
-        if CREATOR.get() == Some(fsp) {
+        if has_created {
             report_not_granted(fsp);
         }
         return status;
@@ -386,7 +396,6 @@ pub(super) unsafe extern "C" fn durable_cookie(
     if own_opens(|own| own.is_being_granted(id)) {
         return SUCCESS;
     }
-    DEFERRABLE.set(None);
     let file_state = match tree_connect::entered(fsp.conn()) {
         Ok(Some(mut share)) => {
             // Force `strict` mode for a persistent handle. Samba lets a client reclaim such a handle even if
@@ -394,21 +403,18 @@ pub(super) unsafe extern "C" fn durable_cookie(
             // SAFETY: the CREATE is in progress, so the open exists.
             share.is_persistent = unsafe { DurableFlag::before(cookie as _).is_persistent() };
             share.is_relaxed &= !share.is_persistent;
-            if share.is_relaxed && !deletes_file && fsp.has_write_caching() {
-                DEFERRABLE.set(Some(fsp.file_id()));
-            }
-            files_at_rest::look_later();
-            driver::protect(fsp, id, share, CREATOR.get() == Some(fsp))
+            durable::protect(fsp, id, share, has_created)
         }
         Ok(None) => Some(FileState::default()),
         Err(_) => None,
     };
     let Some(file_state) = file_state else { return UNEXPECTED_IO_ERROR };
-    // SAFETY: `fsp` is stored only in `PENDING`, which `end_create` clears when the CREATE ends.
-    let fsp = unsafe { fsp.kept() };
-    let has_created = CREATOR.get() == Some(fsp);
-    NEW_OPEN.set(Some(NewOpen { tree_id, deletes_file, has_created, file_state, file: Some(fsp.file_id()) }));
-    PENDING.set(Some(PendingOpen { id, fsp, durable: DurableFlag::before(cookie as _) }));
+    edit(|create| {
+        create.new_open =
+            NewOpen { tree_id, deletes_file, has_created, file_state, file: Some(fsp.file_id()) };
+        create.pending =
+            Some(PendingOpen { id, handle: fsp.id(), durable: DurableFlag::before(cookie as _) });
+    });
     own_opens(|own| own.expect(id, Intent::New));
     SUCCESS
 }
@@ -423,18 +429,9 @@ pub(super) unsafe extern "C" fn durable_disconnect(
     parent: Word,
     new_cookie: Word,
 ) -> Status {
-    let set_disconnecting = |is_disconnecting| {
-        files::with(fsp.file_id(), |known| {
-            let own = known.opens.iter_mut().filter(|open| open.fsp == fsp);
-            own.for_each(|open| open.is_disconnecting = is_disconnecting);
-        });
-    };
-    // A LOCK that is still waiting has invalidated its sequence.
-    locks::report(fsp, fsp.file_id());
-    set_disconnecting(true);
-    let reported =
-        files::with(fsp.file_id(), |known| known.write_time_ns.filter(|_| known.machine.needs_ticks()));
-    if let Some(time_ns) = reported.flatten() {
+    let disconnected = fsp.id();
+    driver::run(Event::Disconnects { handle: disconnected, has_ended: false });
+    if let Some(time_ns) = driver::query(|process| process.replaced_write_time_ns(fsp.file_id())) {
         sticky_time::restore(fsp, time_ns, false);
     }
     // SAFETY: the caller's arguments are passed through.
@@ -453,21 +450,31 @@ pub(super) unsafe extern "C" fn durable_disconnect(
         }
         None => disconnect(),
     };
-    // Clear `is_disconnecting` again. If Samba has decided not to keep the open for a reclaim, it closes the
-    // file next, and we must treat that as an ordinary close.
-    set_disconnecting(false);
+    driver::run(Event::Disconnects { handle: disconnected, has_ended: true });
     own_opens(|own| own.disconnects = status == SUCCESS);
     status
 }
 
 /// The id of a handle that the cluster protects. Returns `None` for a persistent handle.
 fn protected_id(fsp: Fsp) -> Option<u32> {
-    let id = files::with(fsp.file_id(), |known| Some(known.opens.iter().find(|open| open.fsp == fsp)?.id))??;
+    let id = driver::known(fsp).and_then(|handle| driver::query(|process| process.open_of(handle)))?;
     self_fence::page()?.may_track_id(id).then_some(id)
 }
 
 pub(super) unsafe extern "C" fn close(handle: Handle, fsp: Fsp) -> c_int {
-    closed_files::before_close(fsp);
+    if let Some(id) = driver::known(fsp) {
+        let is_deleted = driver::query(|process| process.open_of(id)).is_some() && sync::is_deleted(fsp);
+        let is_protected = tree_connect::protection(fsp.conn()).is_some();
+        driver::run(Event::Closes { handle: id, is_protected, is_deleted });
+    }
     // SAFETY: the caller's arguments are passed through.
     unsafe { vfs::smb_vfs_call_close(handle.next(), fsp) }
+}
+
+/// The VFS operation that ends a tree connect.
+pub(super) unsafe extern "C" fn disconnect(handle: Handle) {
+    handle.conn().map(|conn| Event::TreeDisconnects(conn.id())).and_then(driver::run);
+    batch::finish();
+    // SAFETY: the caller's arguments are passed through.
+    unsafe { vfs::smb_vfs_call_disconnect(handle.next()) };
 }

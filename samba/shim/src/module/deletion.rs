@@ -174,7 +174,7 @@ fn delete_as_user(frame: &Frame, deletion: &Deletion) -> Result<Deleted, Status>
         return Ok(Deleted::NotMounted);
     };
     match connect(frame, share, root.as_c_str(), session) {
-        Ok(conn) if mark::check(conn, sync::CURRENT, Occasion::Use).is_err() => Ok(Deleted::NotMounted),
+        Ok(conn) if mark::check(conn, shim_core::CURRENT, Occasion::Use).is_err() => Ok(Deleted::NotMounted),
         Ok(conn) => as_user(conn, session, || delete(conn, &path, deletion))?,
         Err(_) => Ok(Deleted::NotMounted),
     }
@@ -216,7 +216,7 @@ fn delete(conn: Conn, path: &RelativePath, deletion: &Deletion) -> Result<Delete
         found.map(|found| matches!(found.compare(known), Ok(Comparison::Unknown) | Err(Refusal::FileChanged)))
     };
     let find = || match conn.find(&frame, path) {
-        Ok((name, fsp)) if fsp.file_id() == FileId::of_key(deletion.file) => {
+        Ok((name, fsp)) if fsp.file_id() == FileId::from(deletion.file) => {
             Ok(if is_changed(fsp)? { Err(Deleted::Changed) } else { Ok(name) })
         }
         Ok(_) | Err(status::OBJECT_NAME_NOT_FOUND | status::OBJECT_PATH_NOT_FOUND) => {
@@ -254,9 +254,8 @@ fn delete(conn: Conn, path: &RelativePath, deletion: &Deletion) -> Result<Delete
     }
     // Sync the parent directory before the deletion is reported as done. We sync the descriptor directly,
     // because a sync through the VFS needs a thread pool, which a connection without a client lacks.
-    if let Ok(directory) = sync::open(conn, &sync::split(path).0, sync::CURRENT) {
-        let _ = directory.duplicate().map(|directory| directory.sync_all());
-        sync::close(directory);
+    if let Ok(directory) = sync::open(conn, &shim_core::split(path).0, shim_core::CURRENT) {
+        let _ = directory.fsp().duplicate().map(|directory| directory.sync_all());
     }
     Ok(result)
 }

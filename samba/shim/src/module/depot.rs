@@ -11,10 +11,10 @@ use std::mem::ManuallyDrop;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use shim_core::SyncResult;
+use shim_core::{Event, SyncResult};
 
 use super::sync::{self, Plan};
-use super::{driver, output, tree_connect};
+use super::{driver, tree_connect};
 use crate::abi::smbd::{Conn, FileId, Fsp, Name};
 use crate::abi::vfs::{self, Handle, OpenHow, Table, Word};
 use crate::abi::{errno, keeping_errno, real};
@@ -76,17 +76,13 @@ fn sync_all(conn: Conn, changed: Vec<Directory>, base: impl FnOnce() -> Option<F
     for directory in changed {
         match directory {
             Directory::Opened(file) => plan.add_opened(file),
-            // SAFETY: the plan ends within this call.
-            Directory::InShare(path) => plan.add_directory(unsafe { conn.kept() }, &path),
+            Directory::InShare(path) => plan.add_directory(conn, &path),
             Directory::Unreachable => is_complete = false,
         }
     }
-    let result = plan.run();
-    if result != SyncResult::Done {
-        base().into_iter().for_each(|base| driver::end_other_sync(base, result));
-        output::discard();
-    } else if !is_complete {
-        base().into_iter().for_each(|base| driver::feed(base, |machine| machine.cannot_sync()));
+    let result = driver::noted(plan.run());
+    if result != SyncResult::Done || !is_complete {
+        driver::run(Event::StreamNamesSynced { file: base(), result, is_complete });
     }
 }
 

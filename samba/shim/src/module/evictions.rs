@@ -14,39 +14,15 @@
 //! This is the only place where a file's time is compared with the time of day. It does not affect a file
 //! that is being changed.
 
-use std::time::{Duration, Instant};
-
+use shim_core::Part;
 use shim_protocol::{FileStamp, PageReader, time_of_day_ns};
 
-use super::unsynced::{self, Part};
+use super::view::unsynced;
 use crate::abi::smbd::{Flag, Fsp};
 use crate::self_fence;
 
 /// How far the clocks of two machines may differ without an effect on these rules.
 const MARGIN_NS: i64 = 250_000_000;
-
-/// The pause before the first confirmation. Each further pause is a quarter longer, so a file that stays open
-/// for a day causes about 40 commits.
-const FIRST_PAUSE: Duration = Duration::from_secs(5);
-
-/// When a file has to be confirmed as unchanged.
-#[derive(Default)]
-pub(super) struct Confirmations {
-    last: Option<Instant>,
-    pause: Duration,
-}
-
-impl Confirmations {
-    /// Notes that the cluster has been told the file's state, which `has_changed` since the last time.
-    pub(super) fn note_report(&mut self, has_changed: bool) {
-        self.last = Some(Instant::now());
-        self.pause = if has_changed { FIRST_PAUSE } else { self.pause + self.pause / 4 };
-    }
-
-    pub(super) fn is_due(&self) -> bool {
-        self.last.is_some_and(|last| last.elapsed() >= self.pause)
-    }
-}
 
 /// Whether an eviction can change the times of the handle's file.
 pub(super) fn concern(fsp: Fsp) -> bool {
@@ -68,11 +44,11 @@ pub(super) fn confirm(
 /// until an eviction brings it back.
 pub(super) fn note_change_time(fsp: Fsp, change_time_ns: i64) {
     if change_time_ns > time_of_day_ns().saturating_add(MARGIN_NS) && fsp.may_be_on_cephfs() {
-        unsynced::note(fsp.file_id(), Part::FutureTime);
+        unsynced().note(fsp.file_id(), Part::FutureTime);
     }
 }
 
 /// Whether an eviction may give the handle's file a time in the future.
 pub(super) fn may_bring_future_time(fsp: Fsp) -> bool {
-    unsynced::changes(fsp.file_id(), Part::FutureTime).is_some() && fsp.may_be_on_cephfs()
+    unsynced().changes(fsp.file_id(), Part::FutureTime).is_some() && fsp.may_be_on_cephfs()
 }

@@ -21,7 +21,7 @@ pub(super) fn examine(frame: &Frame, job: &Examination) -> Vec<Option<FileStamp>
     };
     let Some(conn) = enter(frame, share, job, session) else { return Vec::new() };
     let stamp_of = |NamedFile { file, path }: &NamedFile| {
-        let (file, path) = (FileId::of_key(*file), RelativePath::new(path)?);
+        let (file, path) = (FileId::from(*file), RelativePath::new(path)?);
         let (found, _) = reclaim::find(conn, conn.directory(), path.as_c_str(), (file, file.inode)).ok()?;
         Some(found.stamp)
     };

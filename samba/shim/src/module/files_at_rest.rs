@@ -12,11 +12,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use shim_core::Mode;
+use shim_core::{AtRest, Event, HandleId, Process};
 
 use super::task::{Task, Waker};
-use super::{driver, evictions, files, stamp};
-use crate::abi::smbd::{FileId, Flag, Fsp};
+use super::{driver, stamp};
+use crate::abi::kept::Scope;
+use crate::abi::smbd::Fsp;
 use crate::abi::tevent::Events;
 
 /// The shortest time between two looks.
@@ -27,7 +28,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const PAUSE_FACTOR: u32 = 20;
 
 /// The files that one look has found changed, and the earliest time for the next look.
-type Seen = (Vec<FileId>, Instant);
+type Seen = (Vec<HandleId>, Instant);
 
 #[derive(Default)]
 struct Looks {
@@ -36,11 +37,11 @@ struct Looks {
     /// while the client uses another.
     running: Option<Task<Seen>>,
     not_before: Option<Instant>,
+    waker: Cell<Option<Waker>>,
 }
 
 thread_local! {
     static LOOKS: ManuallyDrop<RefCell<Looks>> = ManuallyDrop::default();
-    static WAKER: Cell<Option<Waker>> = const { Cell::new(None) };
 }
 
 fn looks<R>(action: impl FnOnce(&mut Looks) -> R) -> R {
@@ -57,7 +58,7 @@ pub(super) fn look_later() {
 fn on_timer() {
     looks(|looks| looks.has_timer = false);
     collect();
-    if files::all(|all| all.values().any(|known| !known.opens.is_empty())) {
+    if driver::query(Process::has_opens) {
         look_later();
         if looks(|looks| looks.running.is_none() && looks.not_before.is_none_or(|at| at <= Instant::now())) {
             look();
@@ -65,30 +66,17 @@ fn on_timer() {
     }
 }
 
-/// Returns a durable handle of a file that the cluster has last heard of as at rest.
-fn handle_if_at_rest(known: &mut files::File) -> Option<Fsp<'static>> {
-    let machine = &known.machine;
-    let is_at_rest = !machine.needs_ticks() && !machine.has_failed() && machine.mode() != Mode::Persistent;
-    known.opens.iter().map(|open| open.fsp).find(|fsp| is_at_rest && !fsp.has(Flag::Closing))
-}
-
 fn look() {
-    let began = Instant::now();
-    let at_rest = files::all(|all| {
-        Vec::from_iter(all.iter_mut().filter_map(|(file, known)| {
-            let is_due =
-                known.confirmations.is_due() && known.opens.iter().any(|it| evictions::concern(it.fsp));
-            Some((*file, handle_if_at_rest(known)?, known.reported.change_time_ns, is_due))
-        }))
-    });
+    let (began, scope) = (Instant::now(), Scope::new());
     let mut of_kernel = Vec::new();
-    for (file, fsp, change_time_ns, is_due) in at_rest {
+    for AtRest { handle, change_time_ns, is_due } in driver::query(Process::files_at_rest) {
+        let Some(fsp) = Fsp::of(handle, &scope) else { continue };
         match fsp.descriptor().filter(|_| !is_due && !fsp.conn().bypasses_kernel()) {
-            Some(descriptor) => of_kernel.push((file, descriptor, change_time_ns)),
-            None => examine(file, is_due),
+            Some(descriptor) => of_kernel.push((handle, descriptor, change_time_ns)),
+            None => examine(handle, is_due),
         }
     }
-    let waker = WAKER.with(|slot| Waker::in_slot(slot, collect));
+    let waker = looks(|looks| Waker::in_slot(&looks.waker, collect));
     let has_found = Arc::new(AtomicBool::new(false));
     let wakes = Arc::clone(&has_found);
     let work = move || {
@@ -114,20 +102,16 @@ fn differs(descriptor: RawFd, change_time_ns: i64) -> bool {
 }
 
 fn collect() {
-    WAKER.get().into_iter().for_each(Waker::reset);
+    looks(|looks| looks.waker.get()).into_iter().for_each(Waker::reset);
     let Some((differ, not_before)) = looks(|looks| looks.running.as_ref()?.result()) else { return };
-    looks(|looks| *looks = Looks { running: None, not_before: Some(not_before), ..*looks });
-    differ.into_iter().for_each(|file| examine(file, false));
+    looks(|looks| (looks.running, looks.not_before) = (None, Some(not_before)));
+    differ.into_iter().for_each(|handle| examine(handle, false));
 }
 
 /// Syncs and reports a file if it has changed. With `confirms`, also reports it if it has not.
-fn examine(file: FileId, confirms: bool) {
+fn examine(handle: HandleId, confirms: bool) {
     // An open without handle caching cannot be reclaimed, and many clients may be writing to its file.
-    let fsp = files::with(file, handle_if_at_rest).flatten().filter(|fsp| fsp.has_handle_caching());
-    let Some(fsp) = fsp else { return };
-    driver::impersonate_user_of(file);
-    driver::settle(fsp);
-    if confirms && files::with(file, |known| known.confirmations.is_due()) == Some(true) {
-        driver::feed(file, |machine| machine.settles());
+    if Fsp::of(handle, &Scope::new()).is_some_and(Fsp::has_handle_caching) {
+        driver::run(Event::Touched { handle, confirms });
     }
 }

@@ -50,15 +50,11 @@ pub(super) fn check(conn: Conn, directory: &CStr, occasion: Occasion) -> Result<
     as_root(|| {
         if !conn.bypasses_kernel() {
             // Unlike `.`, this name needs no permission in the directory, which `root_squash` may deny.
-            let path = if directory == sync::CURRENT { c"/proc/self/cwd" } else { directory };
+            let path = if directory == shim_core::CURRENT { c"/proc/self/cwd" } else { directory };
             return negotiate(conn, Root::Mounted(path), occasion);
         }
         match sync::open_working_directory(conn) {
-            Ok(fsp) => {
-                let result = negotiate(conn, Root::OfModule(fsp), occasion);
-                sync::close(fsp);
-                result
-            }
+            Ok(root) => negotiate(conn, Root::OfModule(root.fsp()), occasion),
             Err(error) if NO_MEANS.contains(&error) => Ok(()),
             Err(error) => Err(Refusal::Unreadable(error)),
         }

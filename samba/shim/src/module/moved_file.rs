@@ -65,10 +65,16 @@ fn name_hash(root: &CStr, path: &CStr) -> u32 {
 pub(super) fn entries(conn: Conn, folder: &Path, count: usize) -> Result<Vec<Entry>, libc::c_int> {
     let folder = CString::new(folder.as_os_str().as_bytes()).map_err(|_| libc::EINVAL)?;
     let open = |flags| {
-        sync::open_with(conn, if folder.is_empty() { sync::CURRENT } else { &folder }, sync::CURRENT, flags)
+        sync::open_with(
+            conn,
+            if folder.is_empty() { shim_core::CURRENT } else { &folder },
+            shim_core::CURRENT,
+            flags,
+        )
     };
     // Avoid changing the access time if possible. Only root and the folder's owner may use O_NOATIME.
-    let fsp = open(libc::O_NOATIME).or_else(|_| open(libc::O_RDONLY))?;
+    let opened = open(libc::O_NOATIME).or_else(|_| open(libc::O_RDONLY))?;
+    let fsp = opened.fsp();
     let next = conn.top().next();
     let mut entries = Vec::new();
     // SAFETY: Samba lists a directory with the same calls. An entry may be shorter than `libc::dirent`, so we
@@ -89,7 +95,6 @@ pub(super) fn entries(conn: Conn, folder: &Path, count: usize) -> Result<Vec<Ent
             smbd::fsp_set_fd(fsp, -1);
         }
     }
-    sync::close(fsp);
     Ok(entries)
 }
 

@@ -1,18 +1,20 @@
 //! Holds back what `smbd` sends to its client, until the changes that it could reveal are synced.
 //!
-//! A [`Barrier`] stands for one such change. Everything that is written to any channel of the client after it
-//! was raised stays in a queue until it is dropped. Samba takes the bytes for sent, and goes on with the next
+//! A *barrier* stands for one such change. Everything that is written to any channel of the client after it
+//! was raised stays in a queue until it is removed. Samba takes the bytes for sent, and goes on with the next
 //! request. Holding bytes needs no knowledge of compounds, signing or encryption, and keeps responses and
 //! lease breaks in their order. But a held response cannot be changed: if its sync fails, the connection is
 //! reset.
 
 use std::cell::RefCell;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::ffi::c_int;
 use std::fs;
 use std::mem::ManuallyDrop;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
+
+use shim_core::ResponseId;
 
 use crate::abi::tevent::{Events, Watch};
 use crate::abi::{errno, set_errno};
@@ -25,11 +27,11 @@ const HELD_BYTES_MAX: usize = 8 << 20;
 
 struct Output {
     /// The numbers of the barriers that exist. They are numbered in the order in which they were raised.
-    barriers: BTreeSet<u64>,
+    barriers: BTreeMap<u64, ResponseId>,
     raised: u64,
     /// The channels that have held bytes.
     channels: Vec<Channel>,
-    /// Blocks until the barriers are dropped, as far as that is possible.
+    /// Blocks until the barriers are removed, as far as that is possible.
     wait_for_syncs: Option<fn()>,
     /// Whether a sync has failed whose success is among the held bytes.
     has_failed: bool,
@@ -50,7 +52,7 @@ thread_local! {
     // Other threads never raise a barrier, so their output passes.
     static OUTPUT: ManuallyDrop<RefCell<Output>> = const {
         ManuallyDrop::new(RefCell::new(Output {
-            barriers: BTreeSet::new(),
+            barriers: BTreeMap::new(),
             raised: 0,
             channels: Vec::new(),
             wait_for_syncs: None,
@@ -63,28 +65,21 @@ fn output<R>(action: impl FnOnce(&mut Output) -> R) -> R {
     OUTPUT.with(|output| action(&mut output.borrow_mut()))
 }
 
-/// Holds all later output until it is dropped.
-pub(super) struct Barrier(u64);
-
-impl Barrier {
-    /// Returns `None` if the sockets of the client are unknown, so that its output cannot be held.
-    pub(super) fn raise(wait_for_syncs: fn()) -> Option<Self> {
-        client::has_channels().then(|| {
-            output(|output| {
-                output.wait_for_syncs = Some(wait_for_syncs);
-                output.barriers.insert(output.raised);
-                output.raised += 1;
-                Self(output.raised - 1)
-            })
-        })
-    }
+/// Holds all later output for a response. Returns false if the sockets of the client are unknown, so that its
+/// output cannot be held.
+pub(super) fn raise_barrier(response: ResponseId, wait_for_syncs: fn()) -> bool {
+    let raise = |output: &mut Output| {
+        output.wait_for_syncs = Some(wait_for_syncs);
+        output.barriers.insert(output.raised, response);
+        output.raised += 1;
+    };
+    client::has_channels().then(|| output(raise)).is_some()
 }
 
-impl Drop for Barrier {
-    fn drop(&mut self) {
-        output(|output| output.barriers.remove(&self.0));
-        send_released();
-    }
+pub(super) fn remove_barrier(response: ResponseId) {
+    // Barriers mostly go in the order in which they came.
+    output(|output| output.barriers.extract_if(.., |_, of| *of == response).next());
+    send_released();
 }
 
 /// Discards the held output and all later output, and resets the client's connections. Samba then disconnects
@@ -102,7 +97,7 @@ pub(super) fn discard() {
 
 fn send_released() {
     output(|output| {
-        let first_barrier = output.barriers.first().copied().unwrap_or(output.raised);
+        let first_barrier = output.barriers.keys().next().copied().unwrap_or(output.raised);
         output.channels.retain_mut(|channel| channel.send_up_to(first_barrier));
     });
 }

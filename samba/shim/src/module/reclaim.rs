@@ -20,13 +20,14 @@
 use std::cell::Cell;
 use std::ffi::{CStr, CString, c_int};
 
-use shim_core::{Comparison, Found};
+use shim_core::{Comparison, Found, HandleId, TreeId};
 use shim_protocol::{FileState, Intent, Refusal, Request, time_of_day_ns};
 
 use super::own_opens::own_opens;
 use super::tree_connect::Protected;
-use super::{doubt, driver, evictions, files_at_rest, moved_file, relock, stamp, sticky_time, tree_connect};
+use super::{doubt, durable, evictions, moved_file, relock, stamp, sticky_time, tree_connect};
 use crate::abi::cookie::{self, Cookie, NDR_INVALID};
+use crate::abi::kept::Scope;
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp};
 use crate::abi::status::{INVALID_PARAMETER, OBJECT_NAME_NOT_FOUND, SUCCESS, Status};
 use crate::abi::tevent::Frame;
@@ -70,7 +71,7 @@ pub(crate) struct Claimed {
 /// The state of a reclaim while Samba reopens the file.
 #[derive(Clone, Copy)]
 struct Reclaim {
-    conn: Conn<'static>,
+    tree: TreeId,
     /// Samba's `struct smbXsrv_open`.
     open: Opaque,
     claimed: Claimed,
@@ -78,7 +79,7 @@ struct Reclaim {
     /// cookie refers to.
     cookie: Option<Cookie<'static>>,
     /// The new handle, once Samba has opened the file.
-    fsp: Option<Fsp<'static>>,
+    handle: Option<HandleId>,
     refusal: Option<Refusal>,
     is_in_doubt: bool,
 }
@@ -163,10 +164,10 @@ fn opening() -> Option<Reclaim> {
 /// The caller must meet the requirements of Samba's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn lp_posix_locking(share: *const c_int) -> bool {
-    let reopened = || opening().filter(|reclaim| reclaim.claimed.known.is_some())?.fsp;
+    let reopened = || opening().filter(|reclaim| reclaim.claimed.known.is_some())?.handle;
     // SAFETY: the caller's argument is passed through.
     let is_on = unsafe { smbd::lp_posix_locking(share) };
-    is_on && !reopened().is_some_and(relock::note_locks)
+    is_on && !reopened().is_some_and(|handle| Fsp::of(handle, &Scope::new()).is_some_and(relock::note_locks))
 }
 
 /// Wraps Samba's VFS operation `durable_reconnect`. The arguments `a4` to `a9` are passed on unchanged. In
@@ -210,12 +211,22 @@ pub(super) unsafe extern "C" fn durable_reconnect(
         // client reconnects.
         _ => self_fence::end_process(),
     };
-    // SAFETY: `conn` is kept only for the duration of the reclaim, which ends before this function returns.
-    let conn = unsafe { conn.kept() };
-    let begun = Reclaim { conn, open, claimed, cookie: None, fsp: None, refusal: None, is_in_doubt: false };
+    let begun = Reclaim {
+        tree: conn.id(),
+        open,
+        claimed,
+        cookie: None,
+        handle: None,
+        refusal: None,
+        is_in_doubt: false,
+    };
     // The cluster protects this open, so refuse the reclaim unless the client is in a protected share.
     let Ok(Some(share)) = tree_connect::entered(conn) else {
-        Reclaim { refusal: Some(Refusal::OtherSharePath), ..begun }.give_back(id, OBJECT_NAME_NOT_FOUND);
+        Reclaim { refusal: Some(Refusal::OtherSharePath), ..begun }.give_back(
+            conn,
+            id,
+            OBJECT_NAME_NOT_FOUND,
+        );
         return OBJECT_NAME_NOT_FOUND;
     };
     PHASE.set(Phase::Opening(begun));
@@ -227,18 +238,20 @@ pub(super) unsafe extern "C" fn durable_reconnect(
     let ended = opening().unwrap_or(begun);
     PHASE.set(Phase::Decided);
     let rename = RENAME.take();
-    if let (SUCCESS, Some(fsp), Some(known)) = (status, ended.fsp, &claimed.known)
+    let scope = Scope::new();
+    let reopened = ended.handle.and_then(|handle| Fsp::of(handle, &scope));
+    if let (SUCCESS, Some(fsp), Some(known)) = (status, reopened, &claimed.known)
         && let Err(refusal) = relock::take(fsp, id, known)
     {
         // SAFETY: these are Samba's arguments, and Samba ignores the handle of a reclaim that has failed.
         unsafe { relock::undo(fsp, id, request, [a4, a5]) };
-        Reclaim { refusal: Some(refusal), ..ended }.give_back(id, OBJECT_NAME_NOT_FOUND);
+        Reclaim { refusal: Some(refusal), ..ended }.give_back(conn, id, OBJECT_NAME_NOT_FOUND);
         return OBJECT_NAME_NOT_FOUND;
     }
     if status == SUCCESS {
-        ended.protect(id, share, rename);
+        ended.protect(reopened, id, share, rename);
     } else {
-        ended.give_back(id, status);
+        ended.give_back(conn, id, status);
     }
     status
 }
@@ -246,15 +259,15 @@ pub(super) unsafe extern "C" fn durable_reconnect(
 impl Reclaim {
     /// Starts protecting the open that Samba has just reopened. It is too late for a refusal, so a failure
     /// ends the process.
-    fn protect(&self, id: u32, share: Protected, rename: Option<Rename>) {
-        let Some(fsp) = self.fsp else { self_fence::end_process() };
+    fn protect(&self, reopened: Option<Fsp>, id: u32, share: Protected, rename: Option<Rename>) {
+        let Some(fsp) = reopened else { self_fence::end_process() };
         if rename.is_some_and(|rename| !moved_file::complete_rename(fsp, &rename.from)) {
             self_fence::end_process();
         }
         fsp.drop_cached_data();
         let Some(known) = self.claimed.known else {
             let persistent = Protected { is_relaxed: false, is_persistent: true, ..share };
-            if driver::protect(fsp, id, persistent, false).is_none() {
+            if durable::protect(fsp, id, persistent, false).is_none() {
                 self_fence::end_process();
             }
             return;
@@ -274,9 +287,7 @@ impl Reclaim {
         let by_storage = found.is_some_and(|found| found.has_lost_write_time(known.synced))
             || (is_raised && fsp.has(Flag::WriteTimeForced) && fsp.may_be_on_cephfs());
         evictions::note_change_time(fsp, stamp.change_time_ns.max(known.synced.change_time_ns));
-        driver::protect_reclaimed(fsp, id, share, &known);
-        super::files::with(fsp.file_id(), |file| file.accepted = Some(stamp));
-        files_at_rest::look_later();
+        durable::protect_reclaimed(fsp, id, share, known, stamp);
         // In doubt, the write time may be that of another program, whose backup could rely on it.
         if !self.is_in_doubt {
             sticky_time::restore(fsp, known.synced.write_time_ns, by_storage);
@@ -286,7 +297,7 @@ impl Reclaim {
     /// Undoes the claim after a refused reclaim: stores the open's record as disconnected again, and tells
     /// the sidecar the reason for the refusal. Does nothing for a persistent handle, which Samba deals with
     /// itself.
-    fn give_back(&self, id: u32, status: Status) {
+    fn give_back(&self, conn: Conn, id: u32, status: Status) {
         if self.claimed.known.is_none() {
             return;
         }
@@ -296,16 +307,16 @@ impl Reclaim {
         // call is a no-op.
         unsafe { smbd::smbXsrv_open_close(self.open, now) };
         own_opens(|own| own.remove(id));
-        let refusal = self.refusal.unwrap_or(self.refusal_of_samba(status));
-        connection::ask(&Request::ReclaimRefused { open: id, tree_id: self.conn.tree_id(), refusal });
+        let refusal = self.refusal.unwrap_or(self.refusal_of_samba(conn, status));
+        connection::ask(&Request::ReclaimRefused { open: id, tree_id: conn.tree_id(), refusal });
     }
 
     /// Infers why Samba itself has refused the reclaim. The evidence is the `status` that Samba returned, and
     /// whether Samba got as far as opening the file.
-    fn refusal_of_samba(&self, status: Status) -> Refusal {
-        if self.fsp.is_some() || ![OBJECT_NAME_NOT_FOUND, INVALID_PARAMETER].contains(&status) {
+    fn refusal_of_samba(&self, conn: Conn, status: Status) -> Refusal {
+        if self.handle.is_some() || ![OBJECT_NAME_NOT_FOUND, INVALID_PARAMETER].contains(&status) {
             Refusal::NotOpened
-        } else if self.conn.is_read_only() {
+        } else if conn.is_read_only() {
             Refusal::NotTriedReadOnly
         } else {
             Refusal::NotTried
@@ -317,7 +328,9 @@ impl Reclaim {
     fn accept(&self, cookie: Cookie) -> Result<Comparison, Refusal> {
         let Some(known) = &self.claimed.known else { return Ok(Comparison::Unchanged) };
         let ids = (cookie.file(), cookie.inode());
-        let (found, moved) = find(self.conn, cookie.share_path(), cookie.path(), ids)?;
+        let scope = Scope::new();
+        let conn = Conn::of(self.tree, &scope).ok_or(Refusal::NotOpened)?;
+        let (found, moved) = find(conn, cookie.share_path(), cookie.path(), ids)?;
         let comparison = found.compare(known)?;
         if let Some(to) = moved {
             let from = cookie.path().to_owned();
@@ -401,9 +414,7 @@ pub(super) fn update_cookie(fsp: Fsp) -> bool {
     let is_reclaimed = fsp.open() == reclaim.open;
     if is_reclaimed {
         cookie.set_stat(&fsp.name().stat());
-        // SAFETY: the handle is used only if the reclaim succeeds, and only before the response.
-        let fsp = unsafe { fsp.kept() };
-        PHASE.set(Phase::Opening(Reclaim { fsp: Some(fsp), ..reclaim }));
+        PHASE.set(Phase::Opening(Reclaim { handle: Some(fsp.id()), ..reclaim }));
     }
     is_reclaimed
 }

@@ -174,7 +174,7 @@ fn rehearse(
     let mut described = entered.and_then(|conn| describe_root(conn, result));
     // The directory above a variable, such as `/home`, is no share's root.
     if let Some(conn) = entered.ok().filter(|_| described.is_ok() && job.has_fixed_path) {
-        match mark::check(conn, sync::CURRENT, Occasion::Rehearsal { is_empty: result.is_empty }) {
+        match mark::check(conn, shim_core::CURRENT, Occasion::Rehearsal { is_empty: result.is_empty }) {
             Ok(()) => {}
             Err(mark::Refusal::Foreign(why)) => return Err(why),
             Err(mark::Refusal::Unreadable(error)) => described = Err(error),
@@ -224,7 +224,7 @@ fn log_on(frame: &Frame, job: &Rehearsal) -> Result<Opaque, &'static str> {
 
 fn describe_root(conn: Conn, result: &mut Rehearsed) -> Result<(), c_int> {
     let frame = Frame::new();
-    let (_, fsp) = conn.find(&frame, sync::CURRENT).map_err(|_| errno())?;
+    let (_, fsp) = conn.find(&frame, shim_core::CURRENT).map_err(|_| errno())?;
     // SAFETY: all-zero bytes are a valid `statvfs`. The handle exists.
     let is_read_only = fsp.kernel_stat().is_some()
         && unsafe {
@@ -354,7 +354,7 @@ fn is_vetoed(conn: Conn, path: &[u8]) -> bool {
 fn try_open(conn: Conn, job: &Rehearsal, directory: &CStr, path: &CStr, flags: c_int) -> Result<(), String> {
     // SAFETY: the function takes no arguments.
     let uid = unsafe { libc::geteuid() };
-    let file = FileId::of_key(job.file);
+    let file = FileId::from(job.file);
     let denied = |what: &str| format!("uid {uid} {what}: compare the permissions with `id {uid}`");
     let moved = reclaim::locate(conn, directory, path, (file, file.inode), &job.state);
     let moved = moved.map_err(|refusal| match refusal {
@@ -365,7 +365,7 @@ fn try_open(conn: Conn, job: &Rehearsal, directory: &CStr, path: &CStr, flags: c
         _ => denied("does not find the file, or finds another one"),
     })?;
     let path = moved.as_deref().unwrap_or(path);
-    let (folder, name) = sync::split(path);
+    let (folder, name) = shim_core::split(path);
     let mode = match flags {
         libc::O_RDONLY => libc::R_OK,
         libc::O_WRONLY => libc::W_OK,
@@ -377,7 +377,7 @@ fn try_open(conn: Conn, job: &Rehearsal, directory: &CStr, path: &CStr, flags: c
     let is_granted =
         || unsafe { libc::faccessat(libc::AT_FDCWD, path.as_ptr(), mode, libc::AT_EACCESS) == 0 };
     let opened = match conn.bypasses_kernel() {
-        true => sync::open_with(conn, &folder, &name, flags).map(sync::close),
+        true => sync::open_with(conn, &folder, &name, flags).map(drop),
         false => is_granted().then_some(()).ok_or_else(errno),
     };
     opened.map_err(|error| denied(&format!("cannot open the file: {}", io::Error::from_raw_os_error(error))))

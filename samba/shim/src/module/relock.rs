@@ -93,7 +93,8 @@ pub(super) fn take(fsp: Fsp, open: u32, known: &FileState) -> Result<(), Refusal
     waiting.map_or(Ok(()), |waiting| waiting.check_file())?;
     // Until now, another program could lock a range, write, and unlock.
     stamp::on_storage(fsp).ok_or(Refusal::NotOpened)?.compare(known)?;
-    kernel_locks::note(fsp, true);
+    kernel_locks::watch(fsp);
+    super::driver::run(shim_core::Event::Relocked(super::driver::introduce(fsp)));
     Ok(())
 }
 

@@ -2,10 +2,20 @@
 
 use std::ffi::c_int;
 
-use super::{output, response, tree_connect};
+use shim_core::Event;
+
+use super::{driver, output, tree_connect};
 use crate::abi::set_errno;
 use crate::abi::smbd::{self, Conn};
 use crate::abi::vfs::{self, Handle, Word};
+use crate::connection::client;
+
+/// Call this before bytes are written to `socket`.
+fn before_output(socket: c_int) {
+    if driver::has_effects() && client::is_channel(socket) {
+        driver::run(Event::Sends);
+    }
+}
 
 /// Like [`output::hold`], but first makes the output wait for the changes that no response waits for.
 ///
@@ -13,7 +23,7 @@ use crate::abi::vfs::{self, Handle, Word};
 ///
 /// `parts` points to `count` readable buffers.
 unsafe fn hold(socket: c_int, parts: *const libc::iovec, count: usize) -> Option<isize> {
-    response::before_output(socket);
+    before_output(socket);
     // SAFETY: the caller upholds this function's safety contract.
     unsafe { output::hold(socket, parts, count) }
 }
@@ -74,7 +84,7 @@ pub(super) unsafe extern "C" fn sendfile(
     offset: Word,
     len: Word,
 ) -> isize {
-    response::before_output(socket);
+    before_output(socket);
     if output::is_holding() {
         set_errno(libc::ENOSYS);
         return -1;

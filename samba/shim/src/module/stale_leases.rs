@@ -46,7 +46,7 @@ pub(crate) fn lease_is_read(key: &[u8]) {
 /// Remembers the leases from a [`Reply::Purged`], so that their records can be removed later. `key` is the
 /// file's key in `locking.tdb`.
 pub(crate) fn note_purged(key: &[u8], leases: &[u8]) {
-    let Ok(file) = key.try_into().map(FileId::of_key) else { return };
+    let Some(file) = FileId::of_key(key) else { return };
     let (leases, _) = leases.as_chunks();
     PURGED.with(|purged| {
         purged.borrow_mut().extend(leases.iter().map(|lease| PurgedLease { file, lease: LeaseId(*lease) }))

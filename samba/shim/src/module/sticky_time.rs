@@ -9,14 +9,14 @@
 //! As a limitation, the restored time can overwrite a time that was set through another handle in the last
 //! second before a failover.
 
-use shim_core::Change;
+use shim_core::{Event, HandleId, Operation, StickyTime};
 
-use super::driver::{self, Changing};
-use super::{files, stamp, sync};
+use super::changing::Changing;
+use super::{driver, requests, stamp, sync};
+use crate::abi::kept::Scope;
 use crate::abi::smbd::{FileTimes, Flag, Fsp, TIME_OMITTED};
 use crate::abi::syslog::Problem;
 use crate::abi::{release, vfs};
-use crate::connection::outbox;
 
 pub(super) const NS_PER_S: i64 = 1_000_000_000;
 
@@ -31,53 +31,23 @@ fn write_time(fsp: Fsp) -> Option<(i64, bool)> {
 /// Reports the handle's sticky write time to the cluster before a write replaces it, unless the cluster
 /// already knows that time.
 pub(super) fn before_write(fsp: Fsp) {
-    if report_if_new(fsp) {
-        outbox::finish();
+    if !release::current().layout.delays_write_time {
+        let sticky_time_ns = write_time(fsp).map(|(time_ns, _)| time_ns);
+        driver::run(Event::WritesOver { file: fsp.file_id(), sticky_time_ns });
     }
 }
 
-/// Returns whether the handle has a sticky write time.
-fn report_if_new(fsp: Fsp) -> bool {
-    if release::current().layout.delays_write_time {
-        return false;
-    }
-    let Some((time_ns, _)) = write_time(fsp) else {
-        // This handle has no sticky write time, so the coming write is meant to change the file's write time.
-        // Forget the time that was last reported, so that it is not restored afterwards.
-        files::with(fsp.file_id(), |known| known.write_time_ns = None);
-        return false;
-    };
-    let is_new = files::with(fsp.file_id(), |known| {
-        !known.machine.has_change_in_flight() && known.write_time_ns.replace(time_ns) != Some(time_ns)
-    });
-    if is_new == Some(true) {
-        driver::feed(fsp.file_id(), |machine| machine.reports_times());
-    }
-    true
-}
-
-/// Whether the shim must report the file's write time to the cluster before it reports that the handle's
-/// write time is sticky. A dirty open reports its time when it becomes clean. For other opens, it is
-/// necessary in two cases:
-///
-/// - The sticky time that the client has set equals the time of its last write. If that time were not
-///   reported, a reclaim would mistake it for the result of an interrupted write.
-/// - The file may be on CephFS, which can lose the time. A reclaim can restore only a time that was reported.
-pub(super) fn must_be_reported(fsp: Fsp) -> bool {
-    !files::is_announced_dirty(fsp.file_id())
-        && (matches!(write_time(fsp), Some((_, true))) || may_be_lost(fsp))
-}
-
-fn may_be_lost(fsp: Fsp) -> bool {
-    fsp.has(Flag::WriteTimeForced) && fsp.may_be_on_cephfs()
-}
-
-/// Reports the file's write time to the cluster. Call this if [`must_be_reported`] returns true.
-pub(super) fn report(fsp: Fsp) {
-    if may_be_lost(fsp) {
-        driver::feed(fsp.file_id(), |machine| machine.reports_times());
-    }
-    report_if_new(fsp);
+/// Reads the write time of a handle through which a client has set it.
+pub(super) fn of(handle: HandleId) -> Option<StickyTime> {
+    let scope = Scope::new();
+    let fsp = Fsp::of(handle, &scope)?;
+    let (time_ns, is_of_write) = write_time(fsp).unzip();
+    Some(StickyTime {
+        handle,
+        time_ns,
+        is_of_write: is_of_write == Some(true),
+        may_be_lost: fsp.may_be_on_cephfs(),
+    })
 }
 
 /// Sets the file's write time back to `reported_ns` if that time has since been replaced. There are two such
@@ -98,7 +68,8 @@ pub(super) fn restore(fsp: Fsp, reported_ns: i64, by_storage: bool) {
     // Clear the cached time first, because Samba skips the call if the new time equals the cached time.
     let cached = fsp.name().stat().mtime;
     fsp.name().set_write_time(omitted);
-    let changing = Changing::begin(fsp.conn(), fsp.file_id(), Change::Metadata);
+    let changing =
+        Changing::begin(fsp.conn(), fsp.file_id(), None, Operation::SetMetadata, requests::current());
     // SAFETY: the file is open. Samba writes to `times` only if `mtime` or `atime` is omitted.
     let set = || unsafe { vfs::smb_vfs_call_fntimes(fsp.conn().top().next(), fsp, &times) == 0 };
     // Retry as root, because `dos filetimes` lets a client set the time of a file that it does not own.

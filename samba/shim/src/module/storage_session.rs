@@ -58,12 +58,7 @@ pub(super) fn examine_module(conn: Conn) -> bool {
         return true;
     }
     until_it_succeeds(conn, ANY_DEVICE, || {
-        as_root(|| {
-            let root = sync::open_working_directory(conn).ok()?;
-            let reported = report(root, "", !uses_proxy(conn));
-            sync::close(root);
-            reported
-        })
+        as_root(|| report(sync::open_working_directory(conn).ok()?.fsp(), "", !uses_proxy(conn)))
     })
 }
 

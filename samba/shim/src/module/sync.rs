@@ -20,26 +20,27 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::rc::Rc;
 use std::{fs, ptr, thread};
 
-use shim_core::{Errno, SyncResult};
+use shim_core::{CURRENT, Changes, Errno, HandleId, Part, Route, SyncResult, TreeId, split};
 
-use super::unsynced::{self, Changes, Part};
+use super::view::unsynced;
 use crate::abi::errno;
+use crate::abi::kept::Scope;
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Name, Stat};
 use crate::abi::status::{self, Status};
-use crate::abi::tevent::{Events, Frame, Request};
+use crate::abi::tevent::{Events, Frame, RawRequest};
 use crate::abi::vfs::{self, AioState, OpenHow};
 use crate::self_fence::without_signals;
 
 /// The files and directories that one sync covers.
 #[derive(Default)]
-pub(super) struct Plan {
+pub(super) struct Plan<'a> {
     /// Samba's own handles that are to be synced.
-    handles: Vec<Fsp<'static>>,
+    handles: Vec<Fsp<'a>>,
     /// Handles that were opened for this sync.
-    opened: Vec<Fsp<'static>>,
+    opened: Vec<Opened<'a>>,
     /// Files that were opened for this sync without Samba.
     reopened: Vec<fs::File>,
-    directories: Vec<(Conn<'static>, CString)>,
+    directories: Vec<(Conn<'a>, CString)>,
     changes: Vec<Changes>,
     /// Why a part could not be opened, for example for lack of descriptors.
     missing: Option<Errno>,
@@ -47,19 +48,44 @@ pub(super) struct Plan {
     bypasses_kernel: bool,
 }
 
-impl Plan {
-    /// Adds a handle's file, and the directories on its path whose entries have changed. The plan must be
-    /// run, started or duplicated before the current callback returns.
-    pub(super) fn add_file(&mut self, fsp: Fsp<'static>) {
-        let (conn, file) = (fsp.conn(), fsp.file_id());
+impl<'a> Plan<'a> {
+    /// Opens what the process wants synced.
+    pub(super) fn of(wanted: &shim_core::Plan, scope: &'a Scope) -> Self {
+        let mut plan = Self::default();
+        let handle = |id: &HandleId| Fsp::of(*id, scope);
+        match &wanted.route {
+            Some(Route::Handle(id)) => handle(id).into_iter().for_each(|fsp| plan.add_handle(fsp)),
+            Some(Route::BaseOf(id)) => {
+                handle(id).and_then(Fsp::base).into_iter().for_each(|fsp| plan.add_handle(fsp))
+            }
+            Some(Route::Path(path)) => {
+                Conn::of(path.tree, scope).into_iter().for_each(|conn| plan.add_path(conn, &path.name))
+            }
+            None => {}
+        }
+        wanted.streams.iter().filter_map(handle).for_each(|stream| plan.add_stream(stream));
+        for path in &wanted.directories {
+            Conn::of(path.tree, scope).into_iter().for_each(|conn| plan.add_directory(conn, &path.name));
+        }
+        plan
+    }
+
+    fn add_handle(&mut self, fsp: Fsp<'a>) {
+        self.add_file(fsp.conn(), fsp, Some(fsp).filter(|fsp| !fsp.has(Flag::Pathref)));
+    }
+
+    /// Adds a handle's file, and the directories on its path whose entries have changed. `usable` is the
+    /// handle, if it can be synced.
+    fn add_file(&mut self, conn: Conn<'a>, fsp: Fsp, usable: Option<Fsp<'a>>) {
+        let file = fsp.file_id();
         let (mut directory, name) = split(fsp.name().path());
-        let entry = unsynced::changes(file, Part::Entry);
-        let changes = [Part::Inode, Part::Times].map(|part| unsynced::changes(file, part));
+        let entry = unsynced().changes(file, Part::Entry);
+        let changes = [Part::Inode, Part::Times].map(|part| unsynced().changes(file, part));
         // A symbolic link, a socket, a device or a deleted file has nothing to sync but its directory entry.
         let has_contents = [libc::S_IFREG, libc::S_IFDIR].contains(&(fsp.name().stat().mode & libc::S_IFMT));
         if has_contents && !is_deleted(fsp) {
-            if !fsp.has(Flag::Pathref) {
-                self.handles.push(fsp);
+            if let Some(usable) = usable {
+                self.handles.push(usable);
             } else if let Some(file) = reopen(fsp) {
                 self.reopened.push(file);
             } else if !self.open(conn, &directory, &name) {
@@ -74,7 +100,7 @@ impl Plan {
         // The directories on the file's path may be newly created too. So walk up the path, and if a
         // directory's own entry is unsynced, add its parent directory to the plan.
         while directory.as_c_str() != CURRENT {
-            let entry = id_of(conn, &directory).and_then(|id| unsynced::changes(id, Part::Entry));
+            let entry = id_of(conn, &directory).and_then(|id| unsynced().changes(id, Part::Entry));
             directory = split(&directory).0;
             if let Some(entry) = entry {
                 self.changes.push(entry);
@@ -84,22 +110,24 @@ impl Plan {
     }
 
     /// Like [`Self::add_file`], for a file without a handle. Adds nothing if it no longer has this path.
-    pub(super) fn add_path(&mut self, conn: Conn<'static>, path: &CStr) {
+    fn add_path(&mut self, conn: Conn<'a>, path: &CStr) {
         let frame = Frame::new();
         if let Some((_, fsp)) = as_root(|| enter(conn).then(|| conn.find(&frame, path).ok())).flatten() {
-            // SAFETY: the plan keeps no pathref handle, but opens its file again.
-            self.add_file(unsafe { fsp.kept() });
+            self.add_file(conn, fsp, None);
         }
     }
 
     /// Adds a directory, unless the plan has it.
-    pub(super) fn add_directory(&mut self, conn: Conn<'static>, path: &CStr) {
+    pub(super) fn add_directory(&mut self, conn: Conn<'a>, path: &CStr) {
         if !self.directories.iter().any(|known| (known.0, &*known.1) == (conn, path)) {
             self.directories.push((conn, path.into()));
             let opened = self.opened.len();
             self.open(conn, path, CURRENT);
-            let noted = self.opened.get(opened).map(|directory| note_directory(*directory));
-            self.changes.extend(noted.and_then(|directory| unsynced::changes(directory, Part::Inode)));
+            // Until this sync has ended, another process has to sync the directory too before it tells its
+            // names.
+            let noted = self.opened.get(opened).map(|directory| id_of_directory(directory.fsp()));
+            noted.into_iter().for_each(|directory| unsynced().note(directory, Part::Inode));
+            self.changes.extend(noted.and_then(|directory| unsynced().changes(directory, Part::Inode)));
         }
     }
 
@@ -109,7 +137,7 @@ impl Plan {
     }
 
     /// Adds a named stream, unless the sync of its base file includes it because it is an extended attribute.
-    pub(super) fn add_stream(&mut self, stream: Fsp<'static>) {
+    fn add_stream(&mut self, stream: Fsp<'a>) {
         let is_called = |name: &[u8]| {
             let start = stream.name().stream().and_then(|own| own.to_bytes().get(..name.len()));
             start.is_some_and(|start| start.eq_ignore_ascii_case(name))
@@ -135,7 +163,7 @@ impl Plan {
 
     /// Adds the file `._NAME` in which `vfs_fruit` keeps a resource fork, and its directory. Returns false if
     /// there is no such file.
-    fn add_apple_double(&mut self, fork: Fsp<'static>) -> bool {
+    fn add_apple_double(&mut self, fork: Fsp<'a>) -> bool {
         let (directory, name) = split(fork.base().unwrap_or(fork).name().path());
         let name = CString::new([b"._", name.to_bytes()].concat()).unwrap_or_default();
         let exists = self.open(fork.conn(), &directory, &name);
@@ -146,7 +174,7 @@ impl Plan {
     }
 
     /// Opens a file or directory and adds it to the plan. Returns false if it no longer exists.
-    fn open(&mut self, conn: Conn<'static>, directory: &CStr, name: &CStr) -> bool {
+    fn open(&mut self, conn: Conn<'a>, directory: &CStr, name: &CStr) -> bool {
         self.bypasses_kernel |= conn.bypasses_kernel();
         let is_entered = enter(conn) || as_root(|| enter(conn));
         match if is_entered { open(conn, directory, name) } else { Err(libc::EACCES) } {
@@ -162,41 +190,49 @@ impl Plan {
     pub(super) fn is_only_of(&self, fsp: Fsp) -> bool {
         self.handles == [fsp]
             && self.reopened.is_empty()
-            && self.opened.iter().all(|opened| opened.conn() == fsp.conn())
+            && self.opened.iter().all(|opened| opened.fsp().conn() == fsp.conn())
     }
 
     /// Starts the sync through the share's modules. `done` is called from the event loop. If Samba cancels
     /// the sync, `done` is dropped instead. No handle of the plan may be closing.
     pub(super) fn start(self, events: Events, done: impl FnOnce(SyncResult) + 'static) {
-        let all: Vec<_> = self.handles.iter().chain(&self.opened).copied().collect();
-        let request = Request::new(ptr::null_mut(), 0_u8);
+        // SAFETY: the request has no parent.
+        let request = unsafe { RawRequest::new(ptr::null_mut(), 0_u8) };
         // Register the sync with each handle, so that a CLOSE of the handle waits for the sync.
         for (fsp, request) in self.handles.iter().zip(request.iter().cycle()) {
             // SAFETY: the handle and the request exist.
             unsafe { smbd::aio_add_req_to_fsp(*fsp, *request) };
         }
+        let all = Vec::from_iter(self.fsps().map(Fsp::id));
         let result = Cell::new(self.missing.map_or(SyncResult::Done, SyncResult::Failed));
-        let job = Rc::new(Job { result, plan: self, request, done: Box::new(done) });
-        for fsp in all {
-            // SAFETY: the file is open.
-            let part = request.and_then(|request| unsafe {
-                vfs::smb_vfs_call_fsync_send(fsp.conn().top().next(), request.as_parent(), events, fsp)
-            });
+        let opened = self.opened.into_iter().map(|opened| ManuallyDrop::new(opened).0.id()).collect();
+        let job = Rc::new(Job { opened, changes: self.changes, request, result, done: Box::new(done) });
+        let scope = Scope::new();
+        for fsp in all.into_iter().filter_map(|id| Fsp::of(id, &scope)) {
             let of_part = Rc::clone(&job);
-            if part.and_then(|part| part.then(move |part| of_part.part_has_ended(part))).is_none() {
+            // SAFETY: the file is open, and the requests exist.
+            let started = request.and_then(|request| unsafe {
+                let part =
+                    vfs::smb_vfs_call_fsync_send(fsp.conn().top().next(), request.as_parent(), events, fsp)?;
+                part.then(move |part| of_part.part_has_ended(part));
+                Some(())
+            });
+            if started.is_none() {
                 job.result.set(job.result.get().max(SyncResult::Failed(libc::ENOMEM)));
             }
         }
         job.finish_if_last();
     }
 
+    fn fsps(&self) -> impl Iterator<Item = Fsp<'_>> {
+        self.handles.iter().map(|fsp| -> Fsp<'_> { *fsp }).chain(self.opened.iter().map(Opened::fsp))
+    }
+
     /// Duplicates the descriptors of the planned files, so that the sync can outlive Samba's handles. Returns
     /// the plan itself as `Err` if that fails, for example because a file has no kernel descriptor.
     pub(super) fn duplicate(self) -> Result<Duplicates, Box<Self>> {
-        let files: Option<Vec<_>> =
-            self.handles.iter().chain(&self.opened).map(|fsp| fsp.duplicate()).collect();
+        let files: Option<Vec<_>> = self.fsps().map(Fsp::duplicate).collect();
         let Some(mut files) = files.filter(|_| self.missing.is_none()) else { return Err(Box::new(self)) };
-        self.opened.into_iter().for_each(close);
         files.extend(self.reopened);
         Ok(Duplicates { files, changes: self.changes })
     }
@@ -205,7 +241,7 @@ impl Plan {
     pub(super) fn run(self) -> SyncResult {
         let mut descriptors = Vec::from_iter(self.reopened.iter().map(AsRawFd::as_raw_fd));
         let mut result = SyncResult::Done;
-        for &fsp in self.handles.iter().chain(&self.opened) {
+        for fsp in self.fsps() {
             match fsp.kernel_descriptor() {
                 Some(descriptor) => descriptors.push(descriptor),
                 None => result = result.max(sync_through_modules(fsp)),
@@ -216,21 +252,15 @@ impl Plan {
             Some(_) => sync_file_system(descriptors.first().copied()),
             None => SyncResult::Done,
         };
-        self.finish(result.max(of_missing).max(fsync_together(&descriptors)))
+        finish(self.changes, result.max(of_missing).max(fsync_together(&descriptors)))
     }
+}
 
-    /// Closes what was opened for the plan, without a sync.
-    pub(super) fn abandon(self) {
-        self.finish(SyncResult::Cancelled);
+fn finish(changes: Vec<Changes>, result: SyncResult) -> SyncResult {
+    if result == SyncResult::Done {
+        changes.into_iter().for_each(Changes::are_synced);
     }
-
-    fn finish(self, result: SyncResult) -> SyncResult {
-        self.opened.into_iter().for_each(close);
-        if result == SyncResult::Done {
-            self.changes.into_iter().for_each(Changes::are_synced);
-        }
-        result
-    }
+    result
 }
 
 /// Makes the root of a share the working directory. Returns whether that has succeeded.
@@ -239,17 +269,8 @@ fn enter(conn: Conn) -> bool {
     unsafe { smbd::chdir_current_service(conn) }
 }
 
-/// Notes that an entry of a directory changes. Until that is synced, another process has to sync the
-/// directory before it tells which names it has.
-pub(super) fn note_directory(directory: Fsp) -> FileId {
-    let id = directory.conn().file_id(&directory.name().stat());
-    unsynced::note(id, Part::Inode);
-    id
-}
-
-/// Like [`note_directory`], for the directory in which `path` may be about to be made.
-pub(super) fn note_directory_of(conn: Conn, path: &CStr) {
-    id_of(conn, &split(path).0).into_iter().for_each(|directory| unsynced::note(directory, Part::Inode));
+pub(super) fn id_of_directory(directory: Fsp) -> FileId {
+    directory.conn().file_id(&directory.name().stat())
 }
 
 /// Whether the working directory is on FUSE, which does not pass on the sync of a whole file system.
@@ -284,7 +305,7 @@ fn reopen(fsp: Fsp) -> Option<fs::File> {
 /// Whether a file has lost its last name, and that is not synced.
 pub(super) fn is_deleted(fsp: Fsp) -> bool {
     // We cannot test the handle's delete-on-close flag, because Samba has already cleared it.
-    if unsynced::changes(fsp.file_id(), Part::Entry).is_none() {
+    if unsynced().changes(fsp.file_id(), Part::Entry).is_none() {
         return false;
     }
     let mut stat = Stat::zeroed();
@@ -297,15 +318,8 @@ pub(super) fn is_deleted(fsp: Fsp) -> bool {
 
 thread_local! {
     static IS_BLOCKING: Cell<bool> = const { Cell::new(false) };
-    /// The connections for which [`bind_to_main_loop`] has succeeded. The pointers are only compared, and
-    /// never dereferenced.
-    static BOUND: ManuallyDrop<RefCell<Vec<Conn<'static>>>> = ManuallyDrop::default();
-}
-
-/// Removes `conn` from `BOUND`. Call this for each new connection, because it may have the same memory
-/// address as an earlier connection that Samba has freed.
-pub(super) fn forget(conn: Conn) {
-    BOUND.with(|bound| bound.borrow_mut().retain(|known| *known != conn));
+    /// The connections for which [`bind_to_main_loop`] has succeeded.
+    static BOUND: ManuallyDrop<RefCell<Vec<TreeId>>> = ManuallyDrop::default();
 }
 
 /// Whether the fsync in progress was started by the shim itself, as opposed to a client's FLUSH.
@@ -315,7 +329,7 @@ pub(super) fn is_own() -> bool {
 
 /// Syncs a file through the share's VFS modules, with the blocking function that `smbd` uses for
 /// `sync always`.
-fn sync_through_modules(fsp: Fsp<'static>) -> SyncResult {
+fn sync_through_modules(fsp: Fsp) -> SyncResult {
     if needs_main_loop(fsp) || bind_to_main_loop(fsp.conn()).is_none() {
         return SyncResult::Failed(libc::EIO);
     }
@@ -330,8 +344,8 @@ fn sync_through_modules(fsp: Fsp<'static>) -> SyncResult {
 /// that loop. `ceph_new` remembers the event loop of its first asynchronous call, and completes all later
 /// reads and writes in that loop. Without this function, the first call could come from Samba's blocking
 /// sync, which uses a temporary event loop.
-fn bind_to_main_loop(conn: Conn<'static>) -> Option<()> {
-    if BOUND.with(|bound| bound.borrow().contains(&conn)) || !conn.has_module(c"ceph_new") {
+fn bind_to_main_loop(conn: Conn) -> Option<()> {
+    if !conn.has_module(c"ceph_new") || BOUND.with(|bound| bound.borrow().contains(&conn.id())) {
         return Some(());
     }
     let events = Events::main()?;
@@ -340,11 +354,15 @@ fn bind_to_main_loop(conn: Conn<'static>) -> Option<()> {
     let frame = Frame::new();
     // SAFETY: `root` is an open handle. `ceph_new` finishes the sync before this call returns, so it is safe
     // to free `request` straight away by dropping `frame`.
-    let request = unsafe { vfs::smb_vfs_call_fsync_send(conn.top().next(), frame.as_parent(), events, root) };
+    let request =
+        unsafe { vfs::smb_vfs_call_fsync_send(conn.top().next(), frame.as_parent(), events, root.fsp()) };
     drop(frame);
-    close(root);
+    drop(root);
     request?;
-    BOUND.with(|bound| bound.borrow_mut().push(conn));
+    BOUND.with(|bound| {
+        bound.borrow_mut().retain(|id| Conn::of(*id, &Scope::new()).is_some());
+        bound.borrow_mut().push(conn.id());
+    });
     Some(())
 }
 
@@ -399,27 +417,27 @@ impl Duplicates {
 
     /// Syncs all files, and blocks until that is done.
     pub(super) fn sync(self) -> SyncResult {
-        let result = fsync_together(&Vec::from_iter(self.files.iter().map(AsRawFd::as_raw_fd)));
-        if result == SyncResult::Done {
-            self.changes.into_iter().for_each(Changes::are_synced);
-        }
-        result
+        finish(self.changes, fsync_together(&Vec::from_iter(self.files.iter().map(AsRawFd::as_raw_fd))))
     }
 }
 
 /// An asynchronous sync in progress. Each of its fsync requests holds a reference to this `Job`. If Samba
-/// cancels the sync, the job does not close the handles in `plan.opened`. They do not leak, because Samba
+/// cancels the sync, the job does not close the handles in `opened`. They do not leak, because Samba
 /// cancels a sync only when it is about to close all files anyway.
 struct Job {
-    plan: Plan,
+    opened: Vec<HandleId>,
+    changes: Vec<Changes>,
     /// The talloc parent of the individual fsync requests.
-    request: Option<Request>,
+    request: Option<RawRequest>,
     result: Cell<SyncResult>,
     done: Box<dyn FnOnce(SyncResult)>,
 }
 
 impl Job {
-    fn part_has_ended(self: Rc<Self>, part: Request) {
+    /// # Safety
+    ///
+    /// `part` is a sync that has ended.
+    unsafe fn part_has_ended(self: Rc<Self>, part: RawRequest) {
         let mut aio = AioState::default();
         // SAFETY: the request has ended.
         let returned = unsafe { vfs::smb_vfs_call_fsync_recv(part, &mut aio) };
@@ -429,26 +447,14 @@ impl Job {
 
     /// Drops this reference to the job. The last reference completes the sync.
     fn finish_if_last(self: Rc<Self>) {
-        let Some(Self { plan, request, result, done }) = Rc::into_inner(self) else { return };
+        let Some(Self { opened, changes, request, result, done }) = Rc::into_inner(self) else { return };
         if let Some(request) = request {
             // SAFETY: all fsync requests that are talloc children of this request have ended.
             unsafe { request.free() };
         }
-        done(plan.finish(result.get()));
+        opened.into_iter().for_each(|id| drop(Fsp::of(id, &Scope::new()).map(Opened)));
+        done(finish(changes, result.get()));
     }
-}
-
-/// The current directory, which is also the path of the share's root.
-pub(super) const CURRENT: &CStr = c".";
-
-/// Splits a path, relative to the share's root, into its directory and its file name.
-pub(super) fn split(path: &CStr) -> (CString, CString) {
-    let bytes = path.to_bytes();
-    let (directory, name) = match bytes.iter().rposition(|byte| *byte == b'/') {
-        Some(at) if at > 0 => (&bytes[..at], &bytes[at + 1..]),
-        _ => (CURRENT.to_bytes(), bytes),
-    };
-    (CString::new(directory).unwrap_or_default(), CString::new(name).unwrap_or_default())
 }
 
 pub(super) fn id_of(conn: Conn, path: &CStr) -> Option<FileId> {
@@ -467,7 +473,7 @@ pub(super) fn as_root<T>(call: impl FnOnce() -> T) -> T {
 }
 
 /// Opens `name` for a sync. Retries as root on EACCES, because a user may have write but no read access.
-pub(super) fn open<'a>(conn: Conn<'a>, directory: &CStr, name: &CStr) -> Result<Fsp<'a>, c_int> {
+pub(super) fn open<'a>(conn: Conn<'a>, directory: &CStr, name: &CStr) -> Result<Opened<'a>, c_int> {
     let for_reading = || open_with(conn, directory, name, libc::O_RDONLY);
     match for_reading() {
         Err(libc::EACCES) => as_root(for_reading),
@@ -481,7 +487,7 @@ pub(super) fn open_with<'a>(
     directory: &CStr,
     name: &CStr,
     access: c_int,
-) -> Result<Fsp<'a>, c_int> {
+) -> Result<Opened<'a>, c_int> {
     let frame = Frame::new();
     let (directory_name, directory_fsp) = conn.find(&frame, directory).map_err(errno_of)?;
     let (path, kind) = match name == CURRENT {
@@ -496,7 +502,7 @@ pub(super) fn open_with<'a>(
 }
 
 /// Opens the working directory of the share's modules, which need not be inside the share.
-pub(super) fn open_working_directory(conn: Conn<'_>) -> Result<Fsp<'_>, c_int> {
+pub(super) fn open_working_directory(conn: Conn<'_>) -> Result<Opened<'_>, c_int> {
     let frame = Frame::new();
     let name = Name::new(&frame, CURRENT).ok_or(libc::ENOMEM)?;
     open_at(conn, conn.working_directory(), name, name, libc::O_RDONLY | libc::O_DIRECTORY)
@@ -519,7 +525,7 @@ fn open_at<'a>(
     name: Name,
     path: Name,
     flags: c_int,
-) -> Result<Fsp<'a>, c_int> {
+) -> Result<Opened<'a>, c_int> {
     let how = OpenHow { flags: flags | libc::O_CLOEXEC, mode: 0, resolve: 0 };
     let mut fsp = None;
     // SAFETY: all arguments are valid. The new handle is freed here unless it is returned.
@@ -539,15 +545,25 @@ fn open_at<'a>(
         if flags & libc::O_DIRECTORY == 0 {
             vfs::smb_vfs_call_fstat(conn.top().next(), fsp, fsp.name().stat_at().cast_mut().cast());
         }
-        Ok(fsp)
+        Ok(Opened(fsp))
     }
 }
 
-/// Closes and frees a handle that [`open`] returned.
-pub(super) fn close(fsp: Fsp) {
-    // SAFETY: no other code has this handle.
-    unsafe {
-        smbd::fd_close(fsp);
-        smbd::file_free(ptr::null_mut(), fsp);
+/// A handle that the shim has opened. Dropping it closes and frees the handle.
+pub(super) struct Opened<'a>(Fsp<'a>);
+
+impl Opened<'_> {
+    pub(super) fn fsp(&self) -> Fsp<'_> {
+        self.0
+    }
+}
+
+impl Drop for Opened<'_> {
+    fn drop(&mut self) {
+        // SAFETY: no other code has this handle.
+        unsafe {
+            smbd::fd_close(self.0);
+            smbd::file_free(ptr::null_mut(), self.0);
+        }
     }
 }

@@ -21,11 +21,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
 
+use shim_core::TreeId;
 use shim_protocol::{Reply, Request};
 
 use super::mark::{self, Occasion};
 use super::wanted::Wanted;
-use super::{impersonation, other_mounts, storage_session, sync};
+use super::{impersonation, other_mounts, storage_session};
+use crate::abi::kept::Scope;
 use crate::abi::smbd::{Conn, FileId, Name};
 use crate::abi::status::{SHARE_UNAVAILABLE, Status};
 use crate::abi::tevent::{Events, Frame};
@@ -84,10 +86,7 @@ impl TreeConnect {
     fn new(conn: Conn, share: &CStr) -> Self {
         let tree_id = conn.tree_id();
         let share = share.to_bytes().into();
-        // SAFETY: dropping this `TreeConnect` removes the pointer from `TREE_CONNECTS`, and Samba drops it
-        // when it frees the connection.
-        let conn = unsafe { conn.kept() };
-        TREE_CONNECTS.with(|all| all.borrow_mut().insert(tree_id, conn));
+        TREE_CONNECTS.with(|all| all.borrow_mut().insert(tree_id, conn.id()));
         let (is_recorded, has_own_mark, has_opened) = Default::default();
         Self { tree_id, share, gate: Cell::new(Gate::Unprotected), is_recorded, has_own_mark, has_opened }
     }
@@ -185,7 +184,7 @@ thread_local! {
     static REFUSAL: Cell<Option<Unavailable>> = const { Cell::new(None) };
     /// The [`TreeConnect`]s of this process. This is never dropped, because Samba may free tree connects
     /// while the process exits.
-    static TREE_CONNECTS: ManuallyDrop<RefCell<BTreeMap<u32, Conn<'static>>>> =
+    static TREE_CONNECTS: ManuallyDrop<RefCell<BTreeMap<u32, TreeId>>> =
         const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
     static IS_FOLLOWING: Cell<bool> = const { Cell::new(false) };
     static IS_EXAMINATION_DUE: Cell<bool> = const { Cell::new(false) };
@@ -198,9 +197,13 @@ pub(super) fn any() -> bool {
     TREE_CONNECTS.with(|all| !all.borrow().is_empty())
 }
 
+fn all(scope: &Scope) -> Vec<Conn<'_>> {
+    TREE_CONNECTS.with(|all| all.borrow().values().filter_map(|id| Conn::of(*id, scope)).collect())
+}
+
 /// Whether the client has entered a protected share.
 pub(super) fn any_protected() -> bool {
-    TREE_CONNECTS.with(|all| all.borrow().values().any(|conn| protection(*conn).is_some()))
+    all(&Scope::new()).into_iter().any(|conn| protection(conn).is_some())
 }
 
 /// Returns the protection settings of the connection's share. Returns `None` if the share is unprotected, or
@@ -216,7 +219,7 @@ pub(super) fn protection(conn: Conn) -> Option<Protected> {
 /// were not reported during their tree connect, for example because the sidecar did not ask for them then.
 fn report_storage_sessions() {
     IS_EXAMINATION_DUE.set(false);
-    TREE_CONNECTS.with(|all| all.borrow().clone()).into_values().for_each(examine_module);
+    all(&Scope::new()).into_iter().for_each(examine_module);
 }
 
 /// Reports the CephFS session of a share's VFS module, and schedules a retry if that fails.
@@ -386,7 +389,6 @@ pub(super) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, us
     }
     if let Some(conn) = handle.conn() {
         storage_session::forget(conn);
-        sync::forget(conn);
     }
     let mut connect = None;
     if let Some(conn) = handle.conn().filter(|conn| conn.serves_files()) {

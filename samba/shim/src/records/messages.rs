@@ -73,7 +73,7 @@ fn report_break(receiver: ServerId, message: &[u8]) -> Option<(ServerId, Vec<u8>
         return None;
     }
     keeping_errno(|| {
-        module::note_break(FileId::of_key(*message.first_chunk()?));
+        module::note_break(FileId::of_key(message.get(..size_of::<FileId>())?)?);
         // If the sidecar replies with a refusal, the break is sent all the same, because `smbd` is going to
         // change the file either way.
         let reply =
