@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use cluster::net::tls::Tls;
 use cluster::net::transport::Transport;
 use daemon::config::Config;
+use pki::tls::Tls;
 use proto::pb::events::v1::event_service_client::EventServiceClient;
 use proto::pb::ops::v1::ops_client::OpsClient;
 use proto::pb::ops::v1::{StatusRequest, StatusResponse};

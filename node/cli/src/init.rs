@@ -8,8 +8,9 @@ use cluster::config::{Peer, Profile};
 use daemon::config::Config;
 use daemon::node_file::{Initial, NodeFile, Role};
 use daemon::setup::founding::{self, Founding, SAMPLE, Template, Topology};
+use daemon::setup::invitation::invite;
 use daemon::setup::snapshot::Snapshot;
-use daemon::setup::tokens::{self, Terms, Tokens};
+use pki::tokens::{self, Terms};
 use proto::pb::join::v1::Site;
 use steering::public_addresses::interface::Interface;
 use steering::public_addresses::{PublicAddressConfig, check_is_unused};
@@ -320,9 +321,8 @@ fn check_public_addresses(config: &Config) -> anyhow::Result<()> {
 
 /// Creates the first join tokens, and returns instructions for using them.
 fn invitation(config: &Config, file_servers: u32) -> anyhow::Result<String> {
-    let tokens = Tokens::of(config)?;
     let join = |role, uses| {
-        let (token, _) = tokens.create(Terms { role, uses, replaces: None }, tokens::VALID_FOR)?;
+        let (token, _) = invite(config, Terms { role, uses, replaces: None }, tokens::VALID_FOR)?;
         anyhow::Ok(instruction(&token))
     };
     Ok(format!(

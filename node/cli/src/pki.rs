@@ -7,8 +7,8 @@ use anyhow::bail;
 use chrono::{DateTime, Utc};
 use clap::{Args, Subcommand};
 use cluster::net::access::CertificateName;
-use cluster::net::pki::{Authority, DAY, Issued, VALID_FOR_DAYS};
-use cluster::net::tls::REVOKED_FILE;
+use pki::tls::REVOKED_FILE;
+use pki::{Authority, DAY, Issued, VALID_FOR_DAYS};
 
 use super::output::{Rows, print};
 

@@ -15,10 +15,10 @@ use std::path::{Path, PathBuf, absolute};
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use cluster::net::tls::Tls;
 use cluster::raft::backup as state;
 use daemon::config::{Config, retired};
 use daemon::node_file::NodeFile;
+use pki::tls::Tls;
 use statedb::store::directory::MARKER;
 
 use super::archive::{Archive, Entry, LEN_MAX, TEMPORARY, create_file};

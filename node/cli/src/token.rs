@@ -7,7 +7,8 @@ use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
 use daemon::config::Config;
 use daemon::node_file::Role;
-use daemon::setup::tokens::{Record, Terms, Tokens, VALID_FOR};
+use daemon::setup::invitation::invite;
+use pki::tokens::{Record, Terms, Tokens, VALID_FOR};
 use proto::join;
 use serde_json::{Value, json};
 
@@ -76,9 +77,9 @@ pub(super) fn instruction(token: &join::Token) -> String {
 pub(super) fn run(verb: &Token) -> anyhow::Result<()> {
     let (Token::Create(Create { common, .. }) | Token::List(common) | Token::Revoke { common, .. }) = verb;
     let config = Config::load(&common.config)?;
-    let tokens = Tokens::of(&config)?;
+    let tokens = Tokens::beside(&config.node.tls)?;
     let (documents, text) = match verb {
-        Token::Create(wanted) => create(&config, &tokens, wanted)?,
+        Token::Create(wanted) => create(&config, wanted)?,
         Token::List(_) => {
             let records = tokens.list()?;
             let mut table = Rows::whole(["ID", "ROLE", "USED", "EXPIRES", "STATE"]);
@@ -95,11 +96,11 @@ pub(super) fn run(verb: &Token) -> anyhow::Result<()> {
     }
 }
 
-fn create(config: &Config, tokens: &Tokens<'_>, wanted: &Create) -> anyhow::Result<(Vec<Value>, String)> {
+fn create(config: &Config, wanted: &Create) -> anyhow::Result<(Vec<Value>, String)> {
     let replaces = wanted.replace.as_deref().map(|node| id_of(config, node)).transpose()?;
     let terms = Terms { role: wanted.role, uses: wanted.uses, replaces };
     let had_key = config.key_file().exists();
-    let (token, record) = tokens.create(terms, wanted.valid_for.unwrap_or(VALID_FOR))?;
+    let (token, record) = invite(config, terms, wanted.valid_for.unwrap_or(VALID_FOR))?;
     if !had_key && config.key_file().exists() {
         eprintln!(
             "Made {}. Each other file server fetches it with `holdfast join`.",

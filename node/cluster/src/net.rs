@@ -1,4 +1,4 @@
-//! Connections between machines: mutual TLS, roles, connection limits and the audit log.
+//! Connections between machines: transports, roles, connection limits and the audit log.
 
 pub mod access;
 pub mod audit;
@@ -6,11 +6,8 @@ mod authorize;
 pub mod connection_limits;
 pub mod hand_off;
 pub(crate) mod host_names;
-pub mod join;
 pub mod listen;
 pub(crate) mod peer_stream;
-pub mod pki;
-pub mod tls;
 pub mod transport;
 
 /// What a gRPC method returns.

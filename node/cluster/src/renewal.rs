@@ -6,7 +6,7 @@
 //! signing node takes the name for the certificate from the authenticated connection.
 //!
 //! A node whose certificate has expired, as at a site that was switched off, can make no such connection. It
-//! asks on the port for [joining machines](crate::net::join) instead.
+//! asks on the port for [joining machines](pki::join) instead.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,16 +15,16 @@ use std::time::Duration;
 use anyhow::{anyhow, bail};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use pki::tls::{self, Tls};
+use pki::{Authority, join};
 use proto::pb::join::v1::Expired;
 use statedb::NodeId;
 use tokio::time::sleep;
 use tracing::info;
 
 use crate::net::access::{CertificateName, Role};
-use crate::net::pki::Authority;
-use crate::net::tls::{self, Tls};
+use crate::net::audit;
 use crate::net::transport::Transport;
-use crate::net::{audit, join};
 use crate::os;
 use crate::raft::{PeerClient, RaftNode};
 

@@ -88,7 +88,7 @@ pub struct NodeConfig {
     pub data_dir: PathBuf,
     /// A tmpfs directory for the note that the watchdog runs. By default, that note is in `data_dir`.
     pub memory_dir: Option<PathBuf>,
-    /// The directory with the certificates of this node. See [`cluster::net::tls`].
+    /// The directory with the certificates of this node. See [`pki::tls`].
     #[serde(default = "default_tls")]
     pub tls: PathBuf,
     /// Disables mutual TLS. Allowed only if all nodes run on one machine. Every local user then has full

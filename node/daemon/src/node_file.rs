@@ -4,11 +4,11 @@
 //! The file is kept outside the data directory, so that it survives the loss of that directory. A node that
 //! has lost its data needs the file to find its cluster again, and must not form a new cluster instead.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use cluster::config::Peer;
+pub use pki::tokens::Role;
 use serde::{Deserialize, Serialize};
 use steering::public_addresses::PublicAddressConfig;
 
@@ -38,16 +38,6 @@ pub struct NodeFile {
     pub nodes: Vec<Peer>,
     /// The initial settings. Only the first node has them, and only until it has formed the cluster.
     pub initial: Option<Initial>,
-}
-
-/// What a node does.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize, clap::ValueEnum)]
-#[serde(rename_all = "kebab-case")]
-pub enum Role {
-    /// The node serves files, and receives the key that the file servers share.
-    FileServer,
-    /// The node counts towards the quorum, but serves no files.
-    Voter,
 }
 
 /// The settings with which a new cluster starts.
@@ -95,20 +85,5 @@ impl NodeFile {
 
     pub(crate) fn text(&self) -> anyhow::Result<String> {
         Ok(format!("{HEADER}\n{}", toml::to_string(self)?))
-    }
-}
-
-impl Role {
-    pub(super) fn of(is_file_server: bool) -> Self {
-        if is_file_server { Self::FileServer } else { Self::Voter }
-    }
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::FileServer => "file server",
-            Self::Voter => "voter",
-        })
     }
 }

@@ -27,10 +27,11 @@ use tracing_subscriber::filter::ParseError;
 static NAMES: Mutex<BTreeMap<u64, String>> = Mutex::new(BTreeMap::new());
 
 /// The crates of the sidecar. The target of a log message begins with the name of its crate.
-pub const SIDECAR_CRATES: [&str; 9] = [
+pub const SIDECAR_CRATES: [&str; 10] = [
     "holdfast",
     "cluster",
     "daemon",
+    "pki",
     "remediation",
     "smb_service",
     "steering",

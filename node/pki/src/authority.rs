@@ -4,7 +4,7 @@
 //! ```text
 //!  ca.pem, ca.key       the CA. The key is only needed to issue, renew and revoke.
 //!  revoked.pem          the revoked certificates, signed by the CA
-//!  node-2/              the files for one owner (see crate::net::tls), to be copied to its machine
+//!  node-2/              the files for one owner (see crate::tls), to be copied to its machine
 //!  issued/, revoked/    every certificate that the CA has signed, without its key
 //!  issued/node-2.newest the owner's public keys, the newest last. Older ones are not renewed.
 //!  tokens/              the hashes of the join tokens
@@ -30,10 +30,10 @@ use rcgen::{
 use time::OffsetDateTime;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use crate::net::access::{CertificateName, Role};
-use crate::net::tls::{
+use crate::tls::{
     self, CA_FILE, CERTIFICATE_FILE, CLOCKS_DIFFER_BY, KEY_FILE, PRIVATE, PUBLIC, REVOKED_FILE, serial, write,
 };
+use crate::{CertificateName, Role};
 
 /// The name of the CA's directory, which is a sibling of the node's certificate directory.
 pub const PKI_DIR: &str = "pki";
@@ -223,7 +223,7 @@ impl Authority {
     }
 
     /// The certificate and the key of the authority itself.
-    pub(super) fn credentials(&self) -> anyhow::Result<(CertificateDer<'static>, PrivateKeyDer<'static>)> {
+    pub(crate) fn credentials(&self) -> anyhow::Result<(CertificateDer<'static>, PrivateKeyDer<'static>)> {
         ensure!(self.has_key(), "a machine wants to join, but {} has no {CA_KEY_FILE}", self.dir.display());
         Ok((tls::read(&self.dir.join(CA_FILE))?.remove(0), tls::read(&self.dir.join(CA_KEY_FILE))?.remove(0)))
     }
@@ -358,7 +358,11 @@ impl Authority {
     /// The renewed certificate has the same key as the old one. It also has the same serial number, because
     /// rcgen derives the serial number from the key. So any copy of the CA can revoke the renewed
     /// certificate, even a copy restored from a backup that was made before this call.
-    pub(crate) fn extend(&self, name: &CertificateName, serial: &[u8]) -> anyhow::Result<String> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the certificate is unknown, revoked or replaced, or the key of the CA is missing.
+    pub fn extend(&self, name: &CertificateName, serial: &[u8]) -> anyhow::Result<String> {
         let _lock = self.lock()?;
         let [record, revoked] = [ISSUED_DIR, REVOKED_DIR].map(|dir| self.record(dir, name, serial));
         ensure!(!revoked.exists(), "this certificate of {name} is revoked");
@@ -634,7 +638,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
-    use crate::net::tls::Tls;
+    use crate::tls::Tls;
 
     #[test]
     fn certificates_are_issued_renewed_and_revoked() {

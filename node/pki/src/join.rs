@@ -19,6 +19,7 @@ use prost::Message;
 use proto::join::{Refusal, Request, Response, Token};
 use proto::pb::join::v1 as pb;
 use proto::pb::join::v1::join_response::Result as Answer;
+use support::os;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
@@ -32,16 +33,15 @@ use tokio_rustls::rustls::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use crate::net::pki::Authority;
-use crate::net::{audit, tls};
-use crate::os;
+use crate::Authority;
+use crate::tls;
 
 /// The first byte of a join connection. No other kind of connection begins with this byte.
 pub const MARK: u8 = b'J';
 
 /// Timeout for a whole join exchange. It is generous, because the server may have to commit a membership
 /// change and run `testparm` before it responds.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The maximum message sizes in bytes. The request limit is small, because anybody can send a request. A
 /// response needs room for a configuration and a revocation list.
@@ -75,13 +75,17 @@ pub fn fingerprints(dir: &Path) -> anyhow::Result<Vec<[u8; 32]>> {
     Ok(certificates.iter().map(|certificate| sha256(certificate)).collect())
 }
 
-/// Serves a connection that begins with [`MARK`].
-pub(super) async fn serve(
-    mut stream: os::TcpStream,
+/// Serves a connection that begins with [`MARK`]. Calls `refused` with the reason if the request is refused.
+///
+/// # Errors
+///
+/// Fails if the key of the CA is missing, the request is malformed, or the connection is lost.
+pub async fn serve(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
     authority: Authority,
     calls: &mpsc::Sender<Call>,
+    refused: impl FnOnce(&str),
 ) -> io::Result<()> {
-    let remote = stream.peer_addr()?.ip().to_canonical();
     stream.read_u8().await?;
     let acceptor = os::run_blocking(move || {
         let (certificate, key) = authority.credentials()?;
@@ -95,7 +99,7 @@ pub(super) async fn serve(
         let renewed = response.await.map_err(io::Error::other)?;
         let result = renewed.map_or_else(|error| Answer::Refused(format!("{error:#}")), Answer::Renewed);
         if let Answer::Refused(why) = &result {
-            audit::refused_connection(remote, &format!("its expired certificate is not renewed: {why}"));
+            refused(&format!("its expired certificate is not renewed: {why}"));
         }
         send(&mut stream, &pb::JoinResponse { result: Some(result) }).await?;
         return stream.shutdown().await;
@@ -109,7 +113,7 @@ pub(super) async fn serve(
         Err(error) => Response(Err(Refusal::Final(error.to_string()))),
     };
     if let Err(refusal) = &response.0 {
-        audit::refused_connection(remote, &format!("it cannot join: {refusal}"));
+        refused(&format!("it cannot join: {refusal}"));
     }
     send(&mut stream, &pb::JoinResponse::from(&response)).await?;
     stream.shutdown().await
@@ -139,11 +143,11 @@ pub async fn ask(token: &Token, request: &pb::JoinRequest) -> anyhow::Result<Res
 
 /// Asks the node at `address`, which must have the CA with this fingerprint, for a renewed certificate in
 /// PEM.
-pub(crate) async fn renew(
-    address: &str,
-    fingerprint: [u8; 32],
-    expired: pb::Expired,
-) -> anyhow::Result<String> {
+///
+/// # Errors
+///
+/// Fails like [`ask`], or if that node refuses.
+pub async fn renew(address: &str, fingerprint: [u8; 32], expired: pb::Expired) -> anyhow::Result<String> {
     let request = pb::JoinRequest { expired: Some(expired), ..pb::JoinRequest::default() };
     match exchange(address, fingerprint, &request).await?.result {
         Some(Answer::Renewed(certificate)) => Ok(certificate),
@@ -256,7 +260,7 @@ mod tests {
     use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 
     use super::*;
-    use crate::net::pki::DAY;
+    use crate::DAY;
 
     /// Whether a joining machine reveals its token to a server that presents `chain` and `key`. The token
     /// names the CA in `dir`.

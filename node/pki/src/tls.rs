@@ -52,7 +52,7 @@ use tokio_rustls::rustls::{
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tracing::{info, warn};
 
-use crate::net::access::CertificateName;
+use crate::CertificateName;
 
 /// The file with the certificates of the CA.
 pub const CA_FILE: &str = "ca.pem";
@@ -86,12 +86,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const WARN_BEFORE: Duration = Duration::from_secs(45 * 24 * 60 * 60);
 
 /// New certificates are backdated by this much, in case the clock of another machine is behind.
-pub(super) const CLOCKS_DIFFER_BY: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const CLOCKS_DIFFER_BY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// File mode of certificates.
-pub(super) const PUBLIC: u32 = 0o644;
+pub(crate) const PUBLIC: u32 = 0o644;
 /// File mode of private keys.
-pub(super) const PRIVATE: u32 = 0o600;
+pub(crate) const PRIVATE: u32 = 0o600;
 
 /// The certificates of one directory. They are read again when they change.
 #[derive(Debug)]
@@ -103,7 +103,7 @@ pub struct Tls {
     /// Why the newest files could not be loaded. The value is `None` if they are in use.
     problem: Mutex<Option<String>>,
     /// Why the last attempt to renew the certificate has failed.
-    pub(crate) renewal_failure: HealthWarning,
+    pub renewal_failure: HealthWarning,
 }
 
 /// The modification time and size of each file, to detect that a file was replaced.
@@ -137,15 +137,18 @@ struct Credentials {
 
 /// A TLS connection with an authenticated peer.
 #[derive(Debug)]
-pub(crate) struct Secured<S> {
-    pub(crate) stream: TlsStream<S>,
-    pub(crate) peer: CertificateName,
-    pub(crate) certificate: Presented,
+pub struct Secured<S> {
+    /// The connection.
+    pub stream: TlsStream<S>,
+    /// The name in the peer's certificate.
+    pub peer: CertificateName,
+    /// The peer's certificate.
+    pub certificate: Presented,
 }
 
 /// The certificate of the other end of a connection.
 #[derive(Clone, Debug)]
-pub(crate) struct Presented {
+pub struct Presented {
     chain: Vec<CertificateDer<'static>>,
     verified_at: UnixTime,
     current: watch::Receiver<Arc<Credentials>>,
@@ -181,13 +184,14 @@ impl Tls {
         self.current().validity.ends.duration_since(SystemTime::now()).unwrap_or_default()
     }
 
-    pub(crate) fn dir(&self) -> &Path {
+    /// The directory with the files.
+    pub fn dir(&self) -> &Path {
         &self.dir
     }
 
     /// Returns the serial number of this process's certificate if the certificate is due for renewal. It is
     /// due in the last third of its lifetime.
-    pub(crate) fn serial_to_renew(&self) -> Option<Vec<u8>> {
+    pub fn serial_to_renew(&self) -> Option<Vec<u8>> {
         let current = self.current();
         let is_due = self.valid_for() <= current.validity.lifetime / 3;
         serial(&current.certificate).ok().filter(|_| is_due)
@@ -195,7 +199,11 @@ impl Tls {
 
     /// Stores and uses a renewed certificate, if it matches the key and the CA. This function blocks on file
     /// I/O.
-    pub(crate) fn install(&self, certificate: &str) -> anyhow::Result<()> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the certificate is no renewal of the current one, or cannot be stored.
+    pub fn install(&self, certificate: &str) -> anyhow::Result<()> {
         let parsed = CertificateDer::from_pem_slice(certificate.as_bytes())?;
         let new = Credentials::with(&self.dir, vec![parsed]).context("the renewed certificate is refused")?;
         ensure!(new.name == self.name(), "the renewed certificate is for {}", new.name);
@@ -299,7 +307,11 @@ impl Tls {
     }
 
     /// Does the handshake of a connection that this process has accepted.
-    pub(crate) async fn accept<S>(&self, stream: S) -> io::Result<Secured<S>>
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection is lost, or either end refuses the certificate of the other.
+    pub async fn accept<S>(&self, stream: S) -> io::Result<Secured<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -311,7 +323,11 @@ impl Tls {
 
     /// Does the handshake of a connection that this process has opened. `name` is a DNS name that the
     /// certificate of the other end must have.
-    pub(crate) async fn connect<S>(&self, stream: S, name: ServerName<'static>) -> io::Result<Secured<S>>
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::accept`].
+    pub async fn connect<S>(&self, stream: S, name: ServerName<'static>) -> io::Result<Secured<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -324,7 +340,7 @@ impl Tls {
 
 /// Returns the name and the serial number of the certificate in `dir`, if it is of that directory's CA and
 /// has expired. One that is not valid yet counts too, because a wrong clock may have dated it.
-pub(crate) fn expired(dir: &Path) -> Option<(CertificateName, Vec<u8>)> {
+pub fn expired(dir: &Path) -> Option<(CertificateName, Vec<u8>)> {
     let chain = read::<CertificateDer<'_>>(&dir.join(CERTIFICATE_FILE)).ok()?;
     let verifier = verifier(read_roots(&dir.join(CA_FILE)).ok()?, Vec::new()).ok()?;
     validity(&*verifier, &chain).ok().filter(|validity| !validity.lasts(Duration::ZERO))?;
@@ -332,7 +348,11 @@ pub(crate) fn expired(dir: &Path) -> Option<(CertificateName, Vec<u8>)> {
 }
 
 /// Replaces the certificate in `dir`, if the new one matches the key and the CA.
-pub(crate) fn replace(dir: &Path, certificate: &str) -> anyhow::Result<()> {
+///
+/// # Errors
+///
+/// Fails if it does not match, or cannot be stored.
+pub fn replace(dir: &Path, certificate: &str) -> anyhow::Result<()> {
     let parsed = CertificateDer::from_pem_slice(certificate.as_bytes())?;
     Credentials::with(dir, vec![parsed]).context("the renewed certificate is refused")?;
     write(&dir.join(CERTIFICATE_FILE), certificate, PUBLIC)
@@ -352,7 +372,7 @@ fn secured<S>(stream: TlsStream<S>, current: watch::Receiver<Arc<Credentials>>) 
 impl Presented {
     /// Resolves when the certificate files have been reloaded and this certificate is no longer accepted,
     /// because it has been revoked or its CA has been removed.
-    pub(crate) async fn revoked(mut self) {
+    pub async fn revoked(mut self) {
         while self.current.changed().await.is_ok() {
             let verifier = Arc::clone(&self.current.borrow_and_update().verifier);
             // Verify the chain as of `verified_at`, the time of the handshake. A certificate that has expired
@@ -382,7 +402,7 @@ pub(crate) fn dns_names(name: &CertificateName) -> Vec<String> {
 
 /// The DNS name to expect in the certificate of node `id`. If `id` is `None`, returns the name that the
 /// certificates of all nodes share.
-pub(crate) fn node_name(id: Option<u64>) -> ServerName<'static> {
+pub fn node_name(id: Option<u64>) -> ServerName<'static> {
     let name = id.map_or(ANY_NODE.to_owned(), |id| format!("node-{id}.{DOMAIN}"));
     ServerName::try_from(name).expect("it is a DNS name")
 }
@@ -396,24 +416,24 @@ pub(crate) fn name_in(certificate: &CertificateDer<'_>) -> Option<CertificateNam
 
 /// When a certificate is valid.
 #[derive(Debug)]
-pub(super) struct Validity {
+pub(crate) struct Validity {
     begins: SystemTime,
-    pub(super) ends: SystemTime,
+    pub(crate) ends: SystemTime,
     /// The lifetime with which the certificate was issued. It excludes the period by which the start date was
     /// backdated.
-    pub(super) lifetime: Duration,
+    pub(crate) lifetime: Duration,
 }
 
 impl Validity {
     /// Whether the certificate is valid from now on for more than `time`.
-    pub(super) fn lasts(&self, time: Duration) -> bool {
+    pub(crate) fn lasts(&self, time: Duration) -> bool {
         let now = SystemTime::now();
         self.begins <= now && now + time < self.ends
     }
 }
 
 /// Reads the dates of a certificate. `verifier` must accept the certificate.
-pub(super) fn validity(
+pub(crate) fn validity(
     verifier: &dyn ClientCertVerifier,
     chain: &[CertificateDer<'_>],
 ) -> Result<Validity, rustls::Error> {
@@ -456,12 +476,12 @@ fn unusable(path: &Path, cause: rustls::Error) -> anyhow::Error {
     anyhow::Error::new(cause).context(format!("the certificate {} is not usable", path.display()))
 }
 
-pub(super) fn serial(certificate: &CertificateDer<'_>) -> anyhow::Result<Vec<u8>> {
+pub(crate) fn serial(certificate: &CertificateDer<'_>) -> anyhow::Result<Vec<u8>> {
     Ok(webpki::EndEntityCert::try_from(certificate)?.serial().to_vec())
 }
 
 /// Replaces a file atomically.
-pub(super) fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
+pub(crate) fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     let new = path.with_extension("new");
     let written = || {
         if new.exists() {
@@ -644,7 +664,7 @@ impl Credentials {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::pki::Authority;
+    use crate::Authority;
 
     #[test]
     fn a_chain_with_too_many_intermediates_is_refused() {

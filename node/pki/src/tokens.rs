@@ -5,13 +5,12 @@
 //! rewrites the token's own file to record each use, and could otherwise overwrite the revocation.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::path::PathBuf;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fmt, fs};
 
 use anyhow::{Context, bail, ensure};
-use cluster::net::join::{fingerprints, sha256};
-use cluster::net::pki::Authority;
 use data_encoding::HEXLOWER;
 use prost::Message;
 use proto::join::{Request, Secret, Token};
@@ -19,9 +18,9 @@ use proto::pb::join::v1::JoinRequest;
 use serde::{Deserialize, Serialize};
 use support::os::unix_ms;
 
-use crate::config::Config;
-use crate::files::{Readers, read, write};
-use crate::node_file::Role;
+use crate::Authority;
+use crate::join::{fingerprints, sha256};
+use crate::tls::PRIVATE;
 
 /// How long a token is valid by default.
 pub const VALID_FOR: Duration = Duration::from_secs(24 * 60 * 60);
@@ -33,14 +32,14 @@ pub const DIR: &str = "tokens";
 const ID_LEN: usize = 12;
 
 /// The `attempt` of a request for a preview that reserves nothing.
-pub(super) const ANONYMOUS: Secret<32> = Secret([0; 32]);
+pub const ANONYMOUS: Secret<32> = Secret([0; 32]);
 
-pub(super) const ADVICE: &str = "make a new one with `holdfast token create`";
+/// What to do about a token that is refused.
+pub const ADVICE: &str = "make a new one with `holdfast token create`";
 
 /// Access to the join tokens, which are stored on the node that has the CA. All methods block.
 #[derive(Debug)]
-pub struct Tokens<'a> {
-    config: &'a Config,
+pub struct Tokens {
     authority: Authority,
 }
 
@@ -53,6 +52,33 @@ pub struct Terms {
     pub uses: u32,
     /// The id of the lost node that the joining machine replaces, if any.
     pub replaces: Option<u64>,
+}
+
+/// What a node does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum Role {
+    /// The node serves files, and receives the key that the file servers share.
+    FileServer,
+    /// The node counts towards the quorum, but serves no files.
+    Voter,
+}
+
+impl Role {
+    /// The role of a node that serves files, or does not.
+    #[must_use]
+    pub fn of(is_file_server: bool) -> Self {
+        if is_file_server { Self::FileServer } else { Self::Voter }
+    }
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::FileServer => "file server",
+            Self::Voter => "voter",
+        })
+    }
 }
 
 /// The stored form of a token.
@@ -108,9 +134,12 @@ impl Record {
         self.granted.len()
     }
 
-    /// If an identical request was granted earlier, returns the node id that was assigned then. Fails if the
-    /// file servers' key has changed since that request.
-    pub(super) fn earlier_id(&self, request: &Request, key: &[u8]) -> anyhow::Result<Option<u64>> {
+    /// If an identical request was granted earlier, returns the node id that was assigned then.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file servers' key has changed since that request.
+    pub fn earlier_id(&self, request: &Request, key: &[u8]) -> anyhow::Result<Option<u64>> {
         let Some(granted) = self.granted.get(&hash_of_request(request)) else { return Ok(None) };
         ensure!(
             granted.key_hash == hash(key),
@@ -135,39 +164,38 @@ impl Record {
     }
 }
 
-impl<'a> Tokens<'a> {
-    /// The tokens of this node.
+impl Tokens {
+    /// The tokens of the node whose certificates are in `tls`.
     ///
     /// # Errors
     ///
     /// Fails if this node does not have the key of the CA.
-    pub fn of(config: &'a Config) -> anyhow::Result<Self> {
-        let authority = Authority::beside(&config.node.tls);
+    pub fn beside(tls: &Path) -> anyhow::Result<Self> {
+        let authority = Authority::beside(tls);
         ensure!(
             authority.has_key(),
             "cannot find the key of the certificate authority in {}: run this command as root, on a file server",
             authority.dir().display()
         );
-        Ok(Self { config, authority })
+        Ok(Self { authority })
     }
 
-    /// Creates a token.
+    /// Creates a token that leads a machine to this node's `address`.
     ///
     /// # Errors
     ///
-    /// Fails if this node would be unable to admit a machine on these `terms`, or if a file cannot be
-    /// written.
-    pub fn create(&self, terms: Terms, valid_for: Duration) -> anyhow::Result<(Token, Record)> {
-        let own = self.config.own_entry().context("the configuration has no entry for this node")?;
-        ensure!(terms.replaces != Some(own.id), "a node cannot admit its own replacement");
-        if terms.role == Role::FileServer {
-            self.check_key()?;
-        }
+    /// Fails if a file cannot be read or written.
+    pub fn create(
+        &self,
+        terms: Terms,
+        valid_for: Duration,
+        address: &str,
+    ) -> anyhow::Result<(Token, Record)> {
         let token = Token {
             is_file_server: terms.role == Role::FileServer,
             secret: Secret(rand::random()),
             fingerprint: fingerprints(self.authority.dir())?[0],
-            address: own.address.clone(),
+            address: address.to_owned(),
         };
         let record = Record {
             secret_hash: hash(&token.secret.0),
@@ -179,16 +207,6 @@ impl<'a> Tokens<'a> {
         };
         self.save(&record)?;
         Ok((token, record))
-    }
-
-    fn check_key(&self) -> anyhow::Result<()> {
-        let config = self.config;
-        ensure!(
-            config.role() == Role::FileServer,
-            "this node only votes, so it cannot give out the key of the file servers: move {} to a file server",
-            self.authority.dir().display()
-        );
-        clusterd::Key::load(&config.key_file()).map(drop)
     }
 
     /// Lists all tokens, sorted by their expiry time.
@@ -217,11 +235,15 @@ impl<'a> Tokens<'a> {
     /// Fails if there is no such token, or the file cannot be written.
     pub fn revoke(&self, id: &str) -> anyhow::Result<()> {
         ensure!(self.load(id)?.is_some(), "there is no token with this id: see `holdfast token list`");
-        write(&self.file(id, "revoked"), "", Readers::Owner)
+        self.write(&self.file(id, "revoked"), "")
     }
 
     /// Checks that the token in a request allows that request, and returns the token's record.
-    pub(super) fn verify(&self, request: &Request) -> anyhow::Result<Record> {
+    ///
+    /// # Errors
+    ///
+    /// Fails with the reason for the refusal.
+    pub fn verify(&self, request: &Request) -> anyhow::Result<Record> {
         // The comparison need not take constant time, because it compares hashes rather than secrets.
         let secret_hash = hash(&request.secret.0);
         let record = self.load(&secret_hash[..ID_LEN])?.filter(|record| record.secret_hash == secret_hash);
@@ -249,7 +271,11 @@ impl<'a> Tokens<'a> {
 
     /// Verifies a request for a preview. If it names its machine, keeps one use of the token for that
     /// machine. Calls must not run concurrently.
-    pub(super) fn reserve(&self, request: &Request) -> anyhow::Result<()> {
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::verify`], or if the record cannot be written.
+    pub fn reserve(&self, request: &Request) -> anyhow::Result<()> {
         let mut record = self.verify(request)?;
         if request.attempt != ANONYMOUS && record.reserved.insert(hash(&request.attempt.0)) {
             self.save(&record)?;
@@ -259,7 +285,11 @@ impl<'a> Tokens<'a> {
 
     /// Verifies a request, and records it as one use of its token. A repeated request is counted only once.
     /// Calls must not run concurrently.
-    pub(super) fn spend(&self, request: &Request, node_id: Option<u64>, key: &[u8]) -> anyhow::Result<()> {
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::reserve`].
+    pub fn spend(&self, request: &Request, node_id: Option<u64>, key: &[u8]) -> anyhow::Result<()> {
         let mut record = self.verify(request)?;
         record.reserved.remove(&hash(&request.attempt.0));
         record.granted.insert(hash_of_request(request), Granted { node_id, key_hash: hash(key) });
@@ -271,13 +301,20 @@ impl<'a> Tokens<'a> {
         if !id.bytes().all(|byte| byte.is_ascii_hexdigit()) || !path.exists() {
             return Ok(None);
         }
-        let record = toml::from_str(&read(&path)?).ok();
+        let text = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        let record = toml::from_str(&text).ok();
         let record = record.with_context(|| format!("{} is damaged: delete it", path.display()))?;
         Ok(Some(Record { is_revoked: self.file(id, "revoked").try_exists()?, ..record }))
     }
 
     fn save(&self, record: &Record) -> anyhow::Result<()> {
-        write(&self.file(record.id(), "toml"), toml::to_string(record)?, Readers::Owner)
+        self.write(&self.file(record.id(), "toml"), &toml::to_string(record)?)
+    }
+
+    fn write(&self, path: &Path, text: &str) -> anyhow::Result<()> {
+        let created = fs::DirBuilder::new().recursive(true).mode(0o755).create(self.dir());
+        let written = created.and_then(|()| support::files::replace(path, text.as_bytes(), PRIVATE));
+        written.with_context(|| format!("cannot write {}", path.display()))
     }
 
     fn dir(&self) -> PathBuf {

@@ -96,7 +96,7 @@ async fn the_first_machine_is_restored_and_rejoins_instead_of_forming_a_second_c
     for (file, mode) in [(hook, 0o755), (pki.join("ca.key"), 0o600), (backups.file(0).into(), 0o600)] {
         assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, mode, "{file:?}");
     }
-    cluster::net::pki::Authority::at(&pki).revoke(&["node-3".parse().unwrap()]).unwrap();
+    pki::Authority::at(&pki).revoke(&["node-3".parse().unwrap()]).unwrap();
 
     // Restore the node again while its peers are down. It must wait for them instead of forming a new
     // cluster.

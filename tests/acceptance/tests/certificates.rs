@@ -3,12 +3,12 @@
 
 use std::{sync::Arc, time::SystemTime};
 
-use cluster::net::{
-    pki::Authority,
-    tls::{self, CA_FILE, CERTIFICATE_FILE, KEY_FILE, REVOKED_FILE},
-};
 use daemon::config::Config;
 use holdfast::connect::Target;
+use pki::{
+    Authority,
+    tls::{self, CA_FILE, CERTIFICATE_FILE, KEY_FILE, REVOKED_FILE},
+};
 use proto::pb::{
     handles::v1::{AttachRequest, handle_service_client::HandleServiceClient},
     ops::v1::{ChangeSettingsRequest, Setting, StatusRequest, ops_client::OpsClient},

@@ -8,12 +8,10 @@ use std::{os::unix::fs::MetadataExt, sync::Arc};
 use cluster::{
     authentication::Authenticator,
     identity::checksum,
-    net::{
-        tls::Tls,
-        transport::{Stream, Transport},
-    },
+    net::transport::{Stream, Transport},
 };
 use harness::{cluster_fs::FsKind, machines::Machine};
+use pki::tls::Tls;
 use prost::Message;
 use proto::pb::{
     ops::v1::{StatusRequest, ops_client::OpsClient},

@@ -3,13 +3,7 @@
 
 use std::process::{Command, Stdio};
 
-use cluster::{
-    config::{Peer, Profile},
-    net::{
-        join,
-        pki::{Authority, node_certificate},
-    },
-};
+use cluster::config::{Peer, Profile};
 use daemon::{
     config::Config,
     node_file::{Initial, NodeFile},
@@ -23,6 +17,7 @@ use harness::{
     net,
     process::ProcessGroup,
 };
+use pki::{Authority, join, node_certificate};
 use prost::Message;
 use proto::{
     join::{Applicant, Request, Secret, Token},

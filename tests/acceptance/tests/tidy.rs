@@ -161,8 +161,9 @@ const LAYERS: &[(&str, Option<&[&str]>)] = &[
     ("node/support", Some(&["shim-protocol", "proto", "statedb"])),
     ("node/remediation", Some(&["statedb", "support"])),
     ("node/health", Some(&["proto", "statedb", "support"])),
+    ("node/pki", Some(&["proto", "support"])),
     // The cluster crate knows nothing of Samba.
-    ("node/cluster", Some(&["proto", "statedb", "support"])),
+    ("node/cluster", Some(&["pki", "proto", "statedb", "support"])),
     ("node/steering", None),
     ("node/smb-service", None),
     ("node/storage", None),

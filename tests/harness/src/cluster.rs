@@ -38,9 +38,9 @@ use std::{
 };
 
 use ::cluster::config::{Profile, TimingConfig};
-use ::cluster::net::pki::Authority;
 use anyhow::{Context, Result, anyhow, bail};
 use nix::sys::signal::Signal;
+use pki::Authority;
 use proto::pb::ops::v1::{
     DrainNodeRequest, Failover, FailoversRequest, HandlesRequest, StatusRequest, StatusResponse,
     TransferLeadershipRequest, UndrainNodeRequest, ops_client::OpsClient,

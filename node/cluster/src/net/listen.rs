@@ -20,6 +20,7 @@ use anyhow::{Context as _, bail, ensure};
 use futures::{Stream, StreamExt};
 use nix::sys::stat::{Mode, fchmod};
 use nix::unistd::Group;
+use pki::{Authority, join};
 use support::error_chain::chain;
 use support::tasks;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -36,9 +37,8 @@ use super::authorize::Authorize;
 use crate::net::access::{CALLS_MAX, Caller, Role};
 use crate::net::connection_limits::{ConnectionLimits, Permit, check_reserve};
 use crate::net::peer_stream::{HEARTBEATS_PREFACE, PREFACE};
-use crate::net::pki::Authority;
 use crate::net::transport::{self, Arrival, Transport, has_left};
-use crate::net::{audit, hand_off, join};
+use crate::net::{audit, hand_off};
 use crate::os;
 
 /// Backoff after a failed `accept`.
@@ -291,7 +291,9 @@ async fn authenticate(
         // Ignore an error: if `clusterd` is not running, the connection is closed and the caller retries.
         ([hand_off::MARK], Some(clusterd), _) => _ = hand_off::pass(&stream, clusterd),
         ([join::MARK], _, Transport::Tls(tls)) => {
-            let served = join::serve(stream, Authority::beside(tls.dir()), &queues.joins);
+            let remote = stream.peer_addr()?.ip().to_canonical();
+            let refused = |why: &str| audit::refused_connection(remote, &why);
+            let served = join::serve(stream, Authority::beside(tls.dir()), &queues.joins, refused);
             tokio::time::timeout(join::TIMEOUT, served).await??;
         }
         _ => return within_handshake(transport.accept(stream)).await.map(Some),

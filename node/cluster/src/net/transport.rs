@@ -16,6 +16,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use pki::tls::{Secured, Tls, node_name};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio_rustls::TlsStream;
@@ -27,7 +28,6 @@ use tonic::transport::{Channel, Endpoint};
 use crate::net::access::{Caller, CertificateName};
 use crate::net::connection_limits::Permit;
 use crate::net::host_names;
-use crate::net::tls::{Secured, Tls, node_name};
 use crate::os::{StdTcpStream, TcpStream};
 
 /// How long a connection may be idle before TCP sends a keepalive probe, and the interval between probes. It

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::net::pki::Authority;
+use pki::Authority;
 use proto::pb::raft::v1::CopyAuthorityResponse;
 use statedb::NodeId;
 use support::health_warning::Topic;

@@ -13,10 +13,11 @@ use anyhow::{Context, bail, ensure};
 use cluster::config::Peer;
 use cluster::members::{Members, Standing};
 use cluster::net::audit;
-use cluster::net::join::Call;
-use cluster::net::pki::{Authority, Holder, node_certificate};
-use cluster::net::tls::{CA_FILE, REVOKED_FILE};
 use cluster::raft::RaftNode;
+use pki::join::Call;
+use pki::tls::{CA_FILE, REVOKED_FILE};
+use pki::tokens::{ADVICE, Tokens};
+use pki::{Authority, Holder, node_certificate};
 use proto::join::{Applicant, Refusal, Request, Response};
 use proto::pb::join::v1::{Expired, Grant, Node, Preview, Site, Users, Welcome};
 use proto::pb::ops::v1::change_nodes_request::Change;
@@ -38,7 +39,6 @@ use tracing::warn;
 use super::founding::reservation;
 use super::inspection::Inspection;
 use super::joining::key_hash;
-use super::tokens::{ADVICE, Tokens};
 use crate::api::parts::Parts;
 use crate::config::Config;
 use crate::files::read;
@@ -152,12 +152,12 @@ impl Admission {
 
     async fn admit(&self, request: Request) -> anyhow::Result<Grant> {
         let presented = request.clone();
-        let token = self.blocking(move |config| Tokens::of(config)?.verify(&presented)).await?;
+        let token = self.blocking(move |config| Tokens::beside(&config.node.tls)?.verify(&presented)).await?;
         let who = format!("token {}", token.id());
         let is_file_server = request.is_file_server;
         if request.is_preview {
             let presented = request.clone();
-            self.blocking(move |config| Tokens::of(config)?.reserve(&presented)).await?;
+            self.blocking(move |config| Tokens::beside(&config.node.tls)?.reserve(&presented)).await?;
             let mut preview = Box::new(self.blocking(move |config| preview(config, is_file_server)).await?);
             preview.replaces = token.terms.replaces.is_some();
             if is_file_server {
@@ -178,7 +178,8 @@ impl Admission {
         let earlier_id = token.earlier_id(&request, &key)?;
         let Some(applicant) = request.applicant.clone() else {
             ensure!(is_file_server, "a voter does not get the key of the file servers");
-            self.blocking(move |config| Tokens::of(config)?.spend(&request, None, &key)).await?;
+            self.blocking(move |config| Tokens::beside(&config.node.tls)?.spend(&request, None, &key))
+                .await?;
             audit::changing(&who, "a request for the key of the file servers", "sent");
             return Ok(grant);
         };
@@ -209,7 +210,7 @@ impl Admission {
             // Mark the token as spent only after the CA has recorded the certificate. If the machine later
             // repeats its request with the spent token, we check it against the CA's record, so that record
             // must exist by then. If marking the token fails, the certificate is not sent.
-            Tokens::of(config)?.spend(&request, Some(node_id), &key)?;
+            Tokens::beside(&config.node.tls)?.spend(&request, Some(node_id), &key)?;
             Ok(certificate)
         });
         let welcome = Welcome {

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use anyhow::{Context, bail, ensure};
 use cluster::config::Peer;
-use cluster::net::pki::{Authority, VALID_FOR, node_certificate};
+use pki::{Authority, VALID_FOR, node_certificate};
 use prost::Message;
 use proto::pb::join::v1::Site;
 use support::config::Problems;
@@ -270,7 +270,7 @@ pub fn replace_storage(path: &Path, section: &[String]) -> anyhow::Result<()> {
 /// The path of the file that reserves a node id for a file server. It is kept with the CA rather than in the
 /// Raft log, where a voter could forge it.
 pub(super) fn reservation(config: &Config, id: u64) -> PathBuf {
-    Authority::beside(&config.node.tls).dir().join(cluster::net::pki::RESERVED_DIR).join(id.to_string())
+    Authority::beside(&config.node.tls).dir().join(pki::RESERVED_DIR).join(id.to_string())
 }
 
 /// Writes a marker that says that the setup of the first node is not finished. `path` is the node's

@@ -12,8 +12,8 @@ use std::time::SystemTime;
 
 use anyhow::{Context, ensure};
 use cluster::net::access::{CertificateName, Role};
-use cluster::net::pki::{Authority, VALID_FOR, node_certificate};
-use cluster::net::tls::Tls;
+use pki::tls::Tls;
+use pki::{Authority, VALID_FOR, node_certificate};
 use ring::hkdf::{HKDF_SHA256, Prk, Salt};
 use storage::config::StorageKind;
 use toml::{Table, Value};
@@ -248,7 +248,7 @@ fn removed(path: &Path, result: io::Result<()>) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use cluster::config::Peer;
-    use cluster::net::tls::CA_FILE;
+    use pki::tls::CA_FILE;
 
     use super::*;
     use crate::node_file;

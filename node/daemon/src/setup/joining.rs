@@ -11,15 +11,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use cluster::config::Peer;
-use cluster::net::join::{self, fingerprints, sha256};
-use cluster::net::pki;
-use cluster::net::tls::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, REVOKED_FILE, Tls};
+use pki::join::{self, fingerprints, sha256};
+use pki::tls::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, REVOKED_FILE, Tls};
+use pki::tokens::ANONYMOUS;
 use proto::join::{Applicant, Refusal, Request, Secret, Token};
 use proto::pb::join::v1::{Grant, Node, Preview, Site};
 use tokio::time::sleep;
 
 use super::founding::{self, is_member};
-use super::tokens::ANONYMOUS;
 use crate::config::Config;
 use crate::files::{Readers, read, read_if_there, write};
 use crate::node_file::{NodeFile, Role};

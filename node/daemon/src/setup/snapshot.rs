@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use cluster::net::pki::Authority;
+use pki::Authority;
 use shim_protocol::mark::mounted;
 
 use super::founding;

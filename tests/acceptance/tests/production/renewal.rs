@@ -6,7 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use cluster::net::{pki::Authority, tls::Tls};
+use pki::{Authority, tls::Tls};
 use runner::wait;
 
 use crate::{

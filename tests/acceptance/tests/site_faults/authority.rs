@@ -2,8 +2,8 @@
 
 use std::time::SystemTime;
 
-use cluster::net::pki::{Authority, node_certificate};
-use cluster::net::tls::{CERTIFICATE_FILE, KEY_FILE, Tls};
+use pki::tls::{CERTIFICATE_FILE, KEY_FILE, Tls};
+use pki::{Authority, node_certificate};
 
 use super::assert_serves;
 use crate::prelude::*;
