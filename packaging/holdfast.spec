@@ -16,7 +16,7 @@ Group:          System Environment/Daemons
 URL:            https://github.com/holdfast/holdfast
 %{?samba_bounds:Requires: %{samba_bounds}}
 Requires(post): /usr/bin/systemd-sysusers
-# Holdfast runs `ip` to add public addresses to an interface.
+# Holdfast runs `ip` to compare the routing rules of the nodes, and `ss` beside CTDB.
 Recommends:     (iproute or iproute2)
 Recommends:     e2fsprogs
 

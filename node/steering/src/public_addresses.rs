@@ -30,6 +30,7 @@ pub mod config;
 pub mod interface;
 pub mod interface_name;
 pub mod list;
+mod netlink;
 mod other_machines;
 
 use std::cmp::Reverse;
@@ -67,7 +68,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const EXTEND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The kernel lifetime of an address is this many seconds longer than the service lease. The margin consists
-/// of one second for the renewal interval, one for running `ip` on a busy machine, and one for rounding.
+/// of one second for the renewal interval, one for the delays of a busy machine, and one for rounding.
 const LIFETIME_SPARE_SECONDS: u64 = 3;
 
 /// The nodes try to acquire a free address in order of their rank. Each node waits this much longer than the

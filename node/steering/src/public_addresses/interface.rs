@@ -7,22 +7,20 @@ use std::{fs, io};
 use derive_more::Display;
 use ipnet::IpNet;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
-use nix::net::if_::InterfaceFlags;
+use nix::net::if_::{InterfaceFlags, if_nametoindex};
 use nix::sys::socket::LinkAddr;
-use tokio::process;
-use tokio::runtime::Builder;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::PublicAddressConfig;
+use super::{PublicAddressConfig, netlink};
 use crate::idle_clients::ip_of;
 
-/// Timeout for `ip`, which normally takes milliseconds.
-const IP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for a request to the kernel, which normally takes microseconds.
+const KERNEL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Allows only one `ip` process at a time. `ip` is run every second to renew the addresses, so without this
-/// limit a hung disk would block one more thread each second.
+/// Allows only one request to the kernel at a time. The addresses are renewed every second, so without this
+/// limit a hung network driver would block one more thread each second.
 static ONE_AT_A_TIME: Semaphore = Semaphore::const_new(1);
 
 /// The network interface of this machine for one public address.
@@ -109,20 +107,13 @@ impl Interface {
 
     /// Gives the public address a lifetime, and adds the address if it is missing.
     async fn set_lifetime(&self, lifetime: Duration) -> io::Result<()> {
-        let lifetime = lifetime.as_secs().to_string();
+        let seconds = lifetime.as_secs().try_into().map_err(io::Error::other)?;
         let has_subnet = self.public.prefix_len() < self.public.max_prefix_len();
         if has_subnet && self.public.addr().is_ipv4() {
             self.promote_secondaries()?;
         }
-        // `nodad` skips IPv6 duplicate address detection. The detection takes a second, and it could find a
-        // duplicate, because the dead previous owner may still have the address.
-        let (preferred, more): (&str, &[&str]) = match self.public {
-            IpNet::V4(_) => (lifetime.as_str(), &[]),
-            IpNet::V6(_) if has_subnet => ("0", &["nodad"]),
-            IpNet::V6(_) => ("0", &["nodad", "noprefixroute"]),
-        };
-        let lifetimes = ["valid_lft", &lifetime, "preferred_lft", preferred];
-        self.ip("replace", &[&lifetimes[..], more].concat()).await
+        let public = self.public;
+        self.ask_kernel("add", move |interface| netlink::replace(interface, public, seconds)).await
     }
 
     /// Enables `promote_secondaries`. Otherwise, removing the first IPv4 address of a subnet would remove all
@@ -140,7 +131,8 @@ impl Interface {
 
     /// Removes the public address.
     pub(super) async fn remove(&self) -> io::Result<()> {
-        self.ip("delete", &[]).await
+        let public = self.public;
+        self.ask_kernel("remove", move |interface| netlink::delete(interface, public)).await
     }
 
     /// Removes the public address if it has no lifetime, whatever its prefix. Holdfast adds none such. It
@@ -150,56 +142,44 @@ impl Interface {
         let all = Vec::from_iter(getifaddrs()?.filter(|own| name_of(own) == self.name));
         let network_at = |at| all.iter().filter_map(network_of).find(|network| Some(network.addr()) == at);
         let networks = network_at(self.fixed_address).zip(network_at(Some(address)));
-        let (text, family) = (address.to_string(), if address.is_ipv4() { "-4" } else { "-6" });
-        let selected = ["dev", &self.name, "to", &text, "permanent"];
-        if !networks.is_some_and(|(fixed, public)| fixed.contains(&public))
-            || Self::run_ip(&[&["address", "show"][..], &selected].concat()).await?.is_empty()
-        {
+        if !networks.is_some_and(|(fixed, public)| fixed.contains(&public)) {
             return Ok(());
         }
-        let routes = Self::run_ip(&[family, "route", "show", "table", "all", "src", &text]).await?;
-        if routes.lines().all(|route| route.contains("proto kernel")) {
+        let find = move |interface| {
+            let copies = netlink::permanent_copies(interface, address)?;
+            Ok(if copies.is_empty() || netlink::is_source_of_route(address)? { Vec::new() } else { copies })
+        };
+        for copy in self.ask_kernel("look for", find).await? {
             if address.is_ipv4() {
                 self.promote_secondaries()?;
             }
             warn!(%address, "removing a static copy of another node's public address; delete it from this machine's network configuration");
-            Self::run_ip(&[&["address", "flush"][..], &selected].concat()).await?;
+            self.ask_kernel("remove", move |interface| netlink::delete(interface, copy)).await?;
         }
         Ok(())
     }
 
-    /// Runs `ip address` for the public address.
-    async fn ip(&self, verb: &str, more: &[&str]) -> io::Result<()> {
-        let address = self.public.to_string();
-        Self::run_ip(&[&["address", verb, &address, "dev", &self.name][..], more].concat()).await.map(drop)
-    }
-
-    /// Runs `ip` of iproute2.
-    async fn run_ip(arguments: &[&str]) -> io::Result<String> {
-        let command = format!("`ip {}`", arguments.join(" "));
-        let mut ip = process::Command::new("ip");
-        ip.args(arguments).kill_on_drop(true);
+    /// Runs `request` with the interface's index, on a blocking thread. `verb` describes it in an error.
+    async fn ask_kernel<T: Send + 'static>(
+        &self,
+        verb: &str,
+        request: impl FnOnce(u32) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let name = self.name.clone();
         let running = async {
             let permit = ONE_AT_A_TIME.acquire().await;
-            // Use a blocking thread, because spawning a process can block if the disk hangs.
-            let run = move || {
+            support::os::run_blocking(move || {
                 let _permit = permit;
-                // Run `ip` in a runtime of its own. Using the node's runtime could deadlock at shutdown, when
-                // that runtime is waiting for this thread.
-                let runtime = Builder::new_current_thread().enable_all().build()?;
-                runtime.block_on(async { timeout(IP_TIMEOUT, ip.output()).await })?
-            };
-            support::os::run_blocking(run).await
+                request(if_nametoindex(name.as_str())?)
+            })
+            .await
         };
-        let failure = match timeout(IP_TIMEOUT, running).await {
-            Ok(Ok(output)) if output.status.success() => {
-                return Ok(String::from_utf8_lossy(&output.stdout).into());
-            }
-            Ok(Ok(output)) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
-            Ok(Err(error)) => format!("{error}; install iproute2"),
-            Err(_) => format!("timed out after {IP_TIMEOUT:?}"),
+        let failure = match timeout(KERNEL_TIMEOUT, running).await {
+            Ok(Ok(result)) => return Ok(result),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("timed out after {KERNEL_TIMEOUT:?}"),
         };
-        Err(io::Error::other(format!("{command}: {failure}")))
+        Err(io::Error::other(format!("cannot {verb} {} on {}: {failure}", self.public, self.name)))
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{net::IpAddr, sync::Arc};
 
 use cluster::config::Profile;
-use harness::machines::Machine;
+use harness::{machines::Machine, preload::Preload};
 use statedb::ClusterVersion;
 
 use crate::moved_addresses::{
@@ -150,19 +150,40 @@ async fn use_two_file_servers(machines: &[Arc<Machine>]) {
     at_one.session.echo().await.unwrap();
 }
 
-/// A command prefix for `holdfast` that makes it prefer the programs in the directory of its configuration
-/// file, by putting that directory at the front of `PATH`. The prefix expects the path of the configuration
-/// file as the third argument of `holdfast`.
-const WITH_OWN_PROGRAMS: &str = "env PATH=\"$(dirname \"$3\"):$PATH\"";
+/// A library that fails each request to add or renew an address while the file `$NO_BUFFERS` exists.
+const FAILING_KERNEL: &str = r#"
+    #include <errno.h>
+    #include <linux/rtnetlink.h>
+    #include <stdlib.h>
+    #include <sys/socket.h>
+    #include <unistd.h>
+    ssize_t send(int fd, const void *bytes, size_t len, int flags) {
+        int domain = 0;
+        socklen_t size = sizeof domain;
+        getsockopt(fd, SOL_SOCKET, SO_DOMAIN, &domain, &size);
+        if (domain == AF_NETLINK && ((const struct nlmsghdr *)bytes)->nlmsg_type == RTM_NEWADDR
+            && access(getenv("NO_BUFFERS"), F_OK) == 0) {
+            errno = ENOBUFS;
+            return -1;
+        }
+        return sendto(fd, bytes, len, flags, NULL, 0);
+    }"#;
 
-/// Replaces a node's `ip` command with a script that fails.
-fn break_ip(cluster: &Cluster, node: usize) -> PathBuf {
-    let ip = cluster.config_file(node).with_file_name("ip");
-    write_program(&ip, "echo 'RTNETLINK answers: No buffer space available' >&2; exit 2");
-    ip
+/// A command prefix for `holdfast` that preloads [`FAILING_KERNEL`]. The prefix expects the path of the
+/// configuration file as the third argument of `holdfast`.
+fn with_failing_kernel(library: &Preload) -> String {
+    let (name, value) = library.variable();
+    format!("env {name}={value} NO_BUFFERS=\"$(dirname -- \"$3\")/no-buffers\"")
 }
 
-/// Whether the status warns that `node` cannot add its address, and quotes the error from `ip`.
+/// Makes a node fail to add addresses, until the returned file is removed.
+fn break_kernel(cluster: &Cluster, node: usize) -> PathBuf {
+    let file = cluster.config_file(node).with_file_name("no-buffers");
+    fs::write(&file, "").unwrap();
+    file
+}
+
+/// Whether the status warns that `node` cannot add its address, and quotes the kernel's error.
 fn warns(status: &StatusResponse, node: usize) -> bool {
     let of_node = format!("node {}:", node_id(node));
     status.warnings.iter().any(|warning| warning.starts_with(&of_node) && warning.contains("No buffer space"))
@@ -207,17 +228,18 @@ fn an_address_that_a_machine_cannot_add_goes_to_another_one_and_one_that_was_use
         let options = without_samba().on(machines);
         let public_addresses =
             format!("{{ address = \"{address}\", preferred_node = {} }}", node_id(preferred));
-        let release = started_by(WITH_OWN_PROGRAMS, dir.path());
+        let library = Preload::compile(FAILING_KERNEL).unwrap();
+        let release = started_by(&with_failing_kernel(&library), dir.path());
         let options = ClusterOptions { public_addresses, release, ..options };
         let mut cluster = Cluster::start(options).await.unwrap();
-        let broken = break_ip(&cluster, preferred);
+        let broken = break_kernel(&cluster, preferred);
         let _servers = cluster.attach_servers().await.unwrap();
         cluster.wait_until("a warning", preferred, |status| warns(status, preferred)).await.unwrap();
         let next = node_with_address(&mut cluster, third, address, |node| node != preferred).await;
         wait::until!(machines[next].has_address(address), "another machine has the address");
         fs::remove_file(broken).unwrap();
 
-        let broken = break_ip(&cluster, next);
+        let broken = break_kernel(&cluster, next);
         cluster.wait_until("a warning", next, |status| warns(status, next)).await.unwrap();
         wait::until!(!machines[next].has_address(address), "the kernel has removed the address");
         node_with_address(&mut cluster, third, address, |node| node == next).await;
