@@ -507,7 +507,7 @@ async fn run(
     command.args(arguments).env("HOLDFAST_NODE", node.to_string());
     let ended = program::run(&mut command, "", deadline.duration_since(Instant::now())).await;
     let Output { status, stdout, stderr } =
-        ended.map_err(|reason| Failure { reason, output: String::new() })?;
+        ended.map_err(|error| Failure { reason: error.to_string(), output: String::new() })?;
     // The end of the output is kept. It has to show the error, or else the line of a `sync` hook.
     let output =
         end_of(&if is_sync && status.success() { [stderr, stdout] } else { [stdout, stderr] }.concat());

@@ -17,7 +17,8 @@ pub mod os;
 pub mod pending;
 pub mod ports;
 pub mod processes;
-pub mod program;
 pub mod survey;
 pub mod tasks;
 pub mod tcp_table;
+
+pub use program;

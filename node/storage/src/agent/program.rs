@@ -202,7 +202,7 @@ impl Agent {
         let why = match run(&mut Command::new(&self.program), &self.input("status"), timeout).await {
             Ok(output) if let Some(code @ (0 | 2)) = output.status.code() => return Ok(code == 0),
             Ok(output) => last_lines(output),
-            Err(why) => why,
+            Err(error) => error.to_string(),
         };
         bail!("{} does not get the status ({why})", self.program)
     }
