@@ -1,5 +1,4 @@
-//! The server's side of the packets on ctdbd's socket. `samba/records/src/ctdb/packet.rs` describes their
-//! header.
+//! The server's side of the packets on ctdbd's socket. [`samba::ctdb::wire`] describes their header.
 //!
 //! In this module, a packet does not include its leading length field. Numbers are in native byte order.
 
@@ -8,28 +7,14 @@ use std::net::IpAddr;
 
 use anyhow::{Context, bail, ensure};
 use prost::bytes::Buf;
+use samba::ctdb::wire::{
+    CONTROL_FLAG_NO_REPLY, CURRENT_NODE, Call, Header, Opcode, REPLY_CALL, REPLY_CONTROL, REPLY_ERROR,
+    REQ_CALL, REQ_CONTROL, REQ_MESSAGE,
+};
 use samba::tdb::RawRecord;
-
-const MAGIC: u32 = 0x4354_4442;
-const VERSION: u32 = 1;
-
-/// The destination number with which a packet addresses the sender's own node. Any higher number, except
-/// [`NO_NODE`], addresses all nodes.
-pub(crate) const CURRENT_NODE: u32 = 0xF000_0001;
-pub(crate) const NO_NODE: u32 = u32::MAX;
-
-const REQ_CALL: u32 = 0;
-const REPLY_CALL: u32 = 1;
-const REPLY_ERROR: u32 = 4;
-const REQ_MESSAGE: u32 = 5;
-const REQ_CONTROL: u32 = 7;
-const REPLY_CONTROL: u32 = 8;
 
 /// The reply status for a CTDB control that has failed, or whose answer is negative.
 pub(crate) const FAILED: i32 = -1;
-
-/// The flag with which the sender of a CTDB control says that it expects no reply.
-const NO_REPLY: u32 = 1;
 
 /// The longest name of a database, in bytes.
 const NAME_LEN_MAX: usize = 128;
@@ -62,21 +47,11 @@ pub(crate) struct Packet<'a> {
     pub(crate) request: Request<'a>,
 }
 
-/// The kind of a CTDB call, which is Samba's request for a record. The kind determines what the reply
-/// contains.
-///
-/// Even a call that only reads copies the record into this node's tdb file, to keep `smbd` from using stale
-/// byte-range locks. `smbd` caches those locks until the local tdb file changes. Before another node changes
-/// the record, it has to invalidate our copy. That writes to the file, so `smbd` drops its cache.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Call {
-    Migrate,
-    Fetch,
-    FetchWithHeader,
-}
-
 #[derive(Debug)]
 pub(crate) enum Request<'a> {
+    // Even a call that only reads copies the record into this node's tdb file, to keep `smbd` from using stale
+    // byte-range locks. `smbd` caches those locks until the local tdb file changes. Before another node
+    // changes the record, it has to invalidate our copy. That writes to the file, so `smbd` drops its cache.
     Call { call: Call, database: DatabaseId, key: &'a [u8] },
     Message { srvid: u64, data: &'a [u8] },
     Register(u64),
@@ -125,18 +100,12 @@ impl Query<'_> {
 }
 
 impl<'a> Packet<'a> {
-    pub(crate) fn parse(mut bytes: &'a [u8]) -> anyhow::Result<Self> {
-        let [magic, version, _generation, operation, destination, _source, id] = numbers(&mut bytes)?;
-        ensure!((magic, version) == (MAGIC, VERSION), "this is not version {VERSION} of CTDB's protocol");
+    pub(crate) fn parse(bytes: &'a [u8]) -> anyhow::Result<Self> {
+        let (Header { operation, destination, request: id, .. }, mut bytes) = Header::parse(bytes)?;
         let (request, has_reply) = match operation {
             REQ_CALL => {
                 let [_flags, database, function, _hops, key_len, _data_len] = numbers(&mut bytes)?;
-                let call = match function {
-                    0xFF00_0001 => Call::Migrate,
-                    0xFF00_0002 => Call::Fetch,
-                    0xFF00_0003 => Call::FetchWithHeader,
-                    other => bail!("unknown call {other:#x}"),
-                };
+                let call = Call::of(function).with_context(|| format!("unknown call {function:#x}"))?;
                 (Request::Call { call, database, key: take(&mut bytes, key_len)? }, true)
             }
             REQ_MESSAGE => {
@@ -148,7 +117,7 @@ impl<'a> Packet<'a> {
                 let [opcode, _padding] = numbers(&mut bytes)?;
                 let srvid = bytes.try_get_u64_ne()?;
                 let [_client, flags, len] = numbers(&mut bytes)?;
-                (control(opcode, srvid, take(&mut bytes, len)?)?, flags & NO_REPLY == 0)
+                (control(opcode, srvid, take(&mut bytes, len)?)?, flags & CONTROL_FLAG_NO_REPLY == 0)
             }
             other => bail!("unknown operation {other}"),
         };
@@ -156,53 +125,61 @@ impl<'a> Packet<'a> {
     }
 }
 
-/// Parses a control. The opcodes come from CTDB's `enum ctdb_controls`.
-fn control(opcode: u32, srvid: u64, mut data: &[u8]) -> anyhow::Result<Request<'_>> {
+/// Parses a control.
+fn control(number: u32, srvid: u64, mut data: &[u8]) -> anyhow::Result<Request<'_>> {
+    use Opcode::*;
+    let Some(opcode) = Opcode::of(number) else { return Ok(Request::Query(Query::Unsupported(number))) };
     Ok(match opcode {
-        0 | 151 => Request::ProcessExists { pid: data.try_get_u32_ne()?, srvid: data.try_get_u64_ne().ok() },
-        18 | 61 => {
-            let name = check_name(str::from_utf8(data)?.trim_end_matches('\0'))?;
-            Request::Attach { name, is_persistent: opcode == 61 }
+        ProcessExists | CheckPidAndServiceId => {
+            Request::ProcessExists { pid: data.try_get_u32_ne()?, srvid: data.try_get_u64_ne().ok() }
         }
-        20 | 131 => {
+        AttachDatabase | AttachPersistent => {
+            let name = check_name(str::from_utf8(data)?.trim_end_matches('\0'))?;
+            Request::Attach { name, is_persistent: opcode == AttachPersistent }
+        }
+        StartTraverse | StartExtendedTraverse => {
             let [database, id] = numbers(&mut data)?;
             Request::Traverse { database, id, srvid: data.try_get_u64_ne()? }
         }
-        23 => Request::Register(srvid),
-        24 => Request::Deregister(srvid),
-        119 => Request::Commit { database: data.try_get_u32_ne()?, records: data },
+        RegisterServiceId => Request::Register(srvid),
+        DeregisterServiceId => Request::Deregister(srvid),
+        Commit => Request::Commit { database: data.try_get_u32_ne()?, records: data },
         // These controls need no action:
-        // - ENABLE_SEQNUM, because sequence numbers are always enabled.
-        // - SET_DB_READONLY, because read-only copies are optional.
-        // - TCP_CLIENT and its counterparts, because the sidecar sends the tickle ACKs.
-        // - PUSH_RECORD, because a node that fetches a record from the other nodes reads Samba's persistent
+        // - `EnableSequenceNumbers`, because sequence numbers are always enabled.
+        // - `SetDatabaseReadOnly`, because read-only copies are optional.
+        // - `TcpClient` and its counterparts, because the sidecar sends the tickle ACKs.
+        // - `PushRecord`, because a node that fetches a record from the other nodes reads Samba's persistent
         //   backup of that record instead.
-        26 | 129 | 44 | 159 | 160 | 162 => Request::Ignored,
-        // This control is Holdfast's extension of the protocol.
-        0x4846_0001 => Request::ChangeKey(data),
-        128 => {
+        EnableSequenceNumbers
+        | SetDatabaseReadOnly
+        | TcpClient
+        | TcpClientDisconnected
+        | TcpClientPassed
+        | PushRecord => Request::Ignored,
+        ChangeKey => Request::ChangeKey(data),
+        ScheduleForDeletion => {
             // Skip the padding and the record header that lie between the database id and the key length.
             let [database, .., key_len] = numbers::<9>(&mut data)?;
             Request::ScheduleForDeletion { database, key: take(&mut data, key_len)? }
         }
         query => Request::Query(match query {
-            3 => Query::Ping,
-            4 => Query::Path(data.try_get_u32_ne()?),
-            5 => Query::VnnMap,
-            9 => Query::Databases,
-            15 => Query::RecoveryMode,
-            25 => Query::Name(data.try_get_u32_ne()?),
-            30 => Query::Pid,
-            35 => Query::Pnn,
-            69 => Query::Uptime,
-            90 => Query::PublicAddresses,
-            91 => Query::NodeMap,
-            122 => Query::Health(data.try_get_u32_ne()?),
-            123 => Query::PublicAddress(data),
-            124 => Query::Interfaces,
-            138 => Query::RunState,
-            149 => Query::OpenFlags(data.try_get_u32_ne()?),
-            other => Query::Unsupported(other),
+            Ping => Query::Ping,
+            GetDatabasePath => Query::Path(data.try_get_u32_ne()?),
+            GetVnnMap => Query::VnnMap,
+            GetDatabaseMap => Query::Databases,
+            GetRecoveryMode => Query::RecoveryMode,
+            GetDatabaseName => Query::Name(data.try_get_u32_ne()?),
+            GetPid => Query::Pid,
+            GetPnn => Query::Pnn,
+            Uptime => Query::Uptime,
+            GetPublicAddresses => Query::PublicAddresses,
+            GetNodeMap => Query::NodeMap,
+            GetDatabaseHealth => Query::Health(data.try_get_u32_ne()?),
+            GetPublicAddress => Query::PublicAddress(data),
+            GetInterfaces => Query::Interfaces,
+            GetRunState => Query::RunState,
+            GetOpenFlags => Query::OpenFlags(data.try_get_u32_ne()?),
+            _ => Query::Unsupported(number),
         }),
     })
 }
@@ -241,9 +218,12 @@ pub(crate) fn joined(numbers: &[u32], rest: &[&[u8]]) -> Vec<u8> {
     bytes
 }
 
-/// Builds a packet. The generation and the destination are constants, because Samba does not read them.
+/// Builds a packet. The destination is a constant, because Samba does not read it.
 fn packet(operation: u32, source: u32, id: u32, body: &[&[u8]]) -> Vec<u8> {
-    joined(&[MAGIC, VERSION, 0, operation, CURRENT_NODE, source, id], body)
+    let mut bytes =
+        Vec::from_iter(Header { operation, destination: CURRENT_NODE, source, request: id }.encode());
+    body.iter().for_each(|part| bytes.extend_from_slice(part));
+    bytes
 }
 
 /// Builds the reply to a call. If `data` is `None`, the reply reports a failure.

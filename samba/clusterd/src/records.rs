@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use samba::LibtdbError;
+use samba::ctdb::wire::{Call, NO_NODE};
 use samba::ctdb::{MIGRATION_MARKER, Pnn, RecordHeader};
 use samba::records::ServerId;
 use samba::tdb::{ChainLock, RawRecord, TdbFile};
@@ -18,7 +19,7 @@ use statedb::DatabaseMember;
 use tracing::error;
 
 use crate::numbering;
-use crate::packet::{Call, DatabaseId, NO_NODE};
+use crate::packet::DatabaseId;
 use crate::protocol::{CLOCK_BITS, Input, Machine, MemberId, Message, Record, Role, Step, View};
 
 /// How long an empty record is kept before it is vacuumed. The delay saves a pull if a client opens the same

@@ -22,13 +22,15 @@ mod membership;
 mod node_map;
 mod packet;
 mod record;
+pub mod wire;
 
 pub use connection::{Connection, CtdbError};
 pub use disconnect::close_connections;
 pub use membership::Membership;
 pub use node_map::NodeStatus;
-pub use packet::{DatabaseId, PacketError, Pnn};
+pub use packet::{DatabaseId, Pnn};
 pub use record::RecordHeader;
+pub use wire::PacketError;
 
 /// The key of the record by which Samba 4.25 knows that the backups of persistent handles have been copied
 /// into a volatile database. If the record is missing, Samba copies them all.

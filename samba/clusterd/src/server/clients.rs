@@ -7,6 +7,7 @@ use std::time::Duration;
 use proto::pb::clusterd::v1::peer_message::Kind;
 use proto::pb::clusterd::v1::{self as pb, PeerMessage};
 use rustix::process::{Pid, Signal, kill_process};
+use samba::ctdb::wire::{CURRENT_NODE, Call};
 use samba::tdb::RawRecord;
 use shim_protocol::Database;
 use tokio::net::UnixStream;
@@ -15,7 +16,7 @@ use tracing::error;
 
 use super::{Caller, Databases, Event, Events, Question, Server, TICK, Traversal};
 use crate::connection::Connection;
-use crate::packet::{self, CURRENT_NODE, Call, DatabaseId, FAILED, Packet, Query, Request, database_id};
+use crate::packet::{self, DatabaseId, FAILED, Packet, Query, Request, database_id};
 use crate::protocol::Input;
 use crate::records::{Hold, RecordKey, Records, Waiter};
 use crate::{refusal, tool};

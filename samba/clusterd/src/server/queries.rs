@@ -8,13 +8,14 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::SystemTime;
 
 use proto::pb::clusterd::v1 as pb;
+use samba::ctdb::wire::NO_NODE;
 use statedb::NodeId;
 use tracing::warn;
 
 use super::Server;
 use crate::handshake::Identity;
 use crate::numbering;
-use crate::packet::{self, FAILED, NO_NODE, Query, joined, list};
+use crate::packet::{self, FAILED, Query, joined, list};
 
 /// The flags of a node, and the srvids of ctdbd's own messages (CTDB's `protocol.h`).
 const DISCONNECTED: u32 = 0x01;

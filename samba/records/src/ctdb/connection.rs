@@ -16,8 +16,9 @@ use socket2::{Domain, SockAddr, Socket, Type};
 use thiserror::Error;
 
 use super::node_map::NodeStatus;
-use super::packet::{Call, DatabaseId, Fields, Opcode, Packet, PacketError, Pnn, Reply, Request, length_of};
+use super::packet::{DatabaseId, Packet, Pnn, Reply, Request, length_of};
 use super::record::RecordHeader;
+use super::wire::{Call, Fields, Opcode, PacketError};
 use crate::records::ServerId;
 
 /// The interval between attempts to connect while ctdbd's listen backlog is full.

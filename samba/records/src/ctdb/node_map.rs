@@ -2,7 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use super::packet::{Fields, PacketError, Pnn};
+use super::packet::Pnn;
+use super::wire::{Fields, PacketError};
 
 /// A node of the cluster, as one ctdbd sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,48 +1,11 @@
-//! Packets on ctdbd's unix socket: requests and replies, as bytes.
-//!
-//! ```text
-//! offset  size  field
-//!      0     4  length       of the whole packet
-//!      4     4  magic        "CTDB"
-//!      8     4  version      1
-//!     12     4  generation   of the cluster; ctdbd fills it in
-//!     16     4  operation    which request or reply
-//!     20     4  destination  a node number, or CURRENT_NODE
-//!     24     4  source       ctdbd fills it in
-//!     28     4  request      chosen by the asker, repeated in the reply
-//!     32     …  body         by operation
-//! ```
-//!
-//! Numbers are in native byte order, since both ends run on the same machine. A body consists of the
-//! fixed-size fields, followed by the variable-length data. The fields that give the lengths of that data are
-//! the last of the fixed-size fields.
+//! The client's side of the packets on ctdbd's socket. [`super::wire`] describes their header.
 
 use derive_more::Display;
-use shim_protocol::frame::MAX_FRAME;
-use thiserror::Error;
 
-/// The length of a packet's header, in bytes.
-pub(super) const HEADER_LEN: usize = 32;
-
-/// The longest packet that is accepted from ctdbd. A record of an open has at most [`MAX_FRAME`] bytes, and
-/// all other replies are much shorter.
-pub(super) const PACKET_MAX: usize = MAX_FRAME + (64 << 10);
-
-const MAGIC: u32 = 0x4354_4442;
-const VERSION: u32 = 1;
-
-/// The destination that addresses the local ctdbd.
-const CURRENT_NODE: u32 = 0xF000_0001;
-
-/// The values of the header field `operation`.
-const REQ_CALL: u32 = 0;
-const REPLY_CALL: u32 = 1;
-const REPLY_ERROR: u32 = 4;
-const REQ_CONTROL: u32 = 7;
-const REPLY_CONTROL: u32 = 8;
-
-/// The flag that tells ctdbd not to reply to a management request (a "control" in CTDB's terms).
-const CONTROL_FLAG_NO_REPLY: u32 = 1;
+use super::wire::{
+    CONTROL_FLAG_NO_REPLY, CURRENT_NODE, Call, Fields, HEADER_LEN, Header, Opcode, PACKET_MAX, PacketError,
+    REPLY_CALL, REPLY_CONTROL, REPLY_ERROR, REQ_CALL, REQ_CONTROL,
+};
 
 /// The number of a node in a CTDB cluster, which is its position in the `nodes` file. In Samba's `server_id`,
 /// this number is the field `vnn`.
@@ -52,44 +15,6 @@ pub struct Pnn(pub u32);
 /// The id of a CTDB database. It is the same on all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DatabaseId(pub u32);
-
-/// Selects the operation of a control, which is CTDB's term for a management request to ctdbd.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u32)]
-pub(super) enum Opcode {
-    ProcessExists = 0,
-    GetDatabasePath = 4,
-    GetVnnMap = 5,
-    GetDatabaseMap = 9,
-    GetRecoveryMode = 15,
-    AttachDatabase = 18,
-    GetDatabaseName = 25,
-    GetPnn = 35,
-    GetTunable = 49,
-    AttachPersistent = 61,
-    GetNodeMap = 91,
-    GetClusterLock = 99,
-    SetBanState = 109,
-    Commit = 119,
-    /// Tells ctdbd that a record is empty and can be removed. This control is sent without asking for a
-    /// reply.
-    ScheduleForDeletion = 128,
-    GetOpenFlags = 149,
-    CheckPidAndServiceId = 151,
-    /// Only `clusterd` supports this control.
-    ChangeKey = 0x4846_0001,
-}
-
-/// The operation that a `Request::Call` performs on its record. Each value is the id of one of ctdbd's
-/// built-in functions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u32)]
-pub(super) enum Call {
-    /// Moves the record to this node.
-    Migrate = 0xFF00_0001,
-    /// Moves the record to this node and returns its value.
-    Fetch = 0xFF00_0002,
-}
 
 /// A request to ctdbd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,9 +34,9 @@ impl Request<'_> {
             Self::Call { .. } => (REQ_CALL, None),
         };
         let destination = node.map_or(CURRENT_NODE, |node| node.0);
-        for field in [0, MAGIC, VERSION, 0, operation, destination, 0, request] {
-            bytes.extend(field.to_ne_bytes());
-        }
+        // The length is filled in below.
+        bytes.extend([0; 4]);
+        bytes.extend(Header { operation, destination, source: 0, request }.encode());
         match self {
             Self::Control { opcode, data, .. } => {
                 let flags = if *opcode == Opcode::ScheduleForDeletion { CONTROL_FLAG_NO_REPLY } else { 0 };
@@ -188,20 +113,8 @@ impl<'a> Packet<'a> {
         }
         let Some(packet) = bytes.get(..length) else { return Ok(None) };
 
-        let mut fields = Fields { rest: packet, packet: "packet" };
-        fields.u32("length")?;
-        for (field, expected) in [("magic", MAGIC), ("version", VERSION)] {
-            let value = fields.u32(field)?;
-            if value != expected {
-                return Err(PacketError::Value { field, value });
-            }
-        }
-        fields.u32("generation")?;
-        let operation = fields.u32("operation")?;
-        fields.u32("destination")?;
-        fields.u32("source")?;
-        let request = fields.u32("request")?;
-        Ok(Some((Self { operation, request, body: fields.rest }, length)))
+        let (Header { operation, request, .. }, body) = Header::parse(&packet[4..])?;
+        Ok(Some((Self { operation, request, body }, length)))
     }
 
     /// Decodes the packet as the reply to `request`.
@@ -223,63 +136,6 @@ impl<'a> Packet<'a> {
         let is_failed_call = is_error || !is_control && status != 0;
         Ok(Reply { status, data: data.to_vec(), message, is_failed_call })
     }
-}
-
-/// Reads the fields of a packet, or of the data of a reply, one after the other.
-pub(super) struct Fields<'a> {
-    /// The bytes that are not read yet.
-    pub(super) rest: &'a [u8],
-    /// The name of the packet, for errors.
-    pub(super) packet: &'static str,
-}
-
-impl<'a> Fields<'a> {
-    pub(super) fn u32(&mut self, field: &'static str) -> Result<u32, PacketError> {
-        Ok(u32::from_ne_bytes(self.take(field)?))
-    }
-
-    pub(super) fn take<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], PacketError> {
-        let (head, rest) = self.rest.split_first_chunk().ok_or(self.truncated(field))?;
-        self.rest = rest;
-        Ok(*head)
-    }
-
-    fn bytes(&mut self, field: &'static str, length: u32) -> Result<&'a [u8], PacketError> {
-        let (head, rest) = self.rest.split_at_checked(length as usize).ok_or(self.truncated(field))?;
-        self.rest = rest;
-        Ok(head)
-    }
-
-    fn truncated(&self, field: &'static str) -> PacketError {
-        PacketError::Truncated { packet: self.packet, field }
-    }
-}
-
-/// A packet is malformed, or is not the kind of reply that the request expects.
-#[derive(Clone, Debug, Error, PartialEq, Eq)]
-pub enum PacketError {
-    /// The length is impossible.
-    #[error("invalid packet length {length}: expected {HEADER_LEN} to {PACKET_MAX} bytes")]
-    Length {
-        /// The length.
-        length: u64,
-    },
-    /// The packet ends too early.
-    #[error("{packet} is truncated in field `{field}`")]
-    Truncated {
-        /// The packet.
-        packet: &'static str,
-        /// The incomplete field.
-        field: &'static str,
-    },
-    /// A field has an impossible value.
-    #[error("field `{field}` of a packet has the unknown value {value:#x}")]
-    Value {
-        /// The field.
-        field: &'static str,
-        /// Its value.
-        value: u32,
-    },
 }
 
 #[cfg(test)]
