@@ -169,7 +169,6 @@ impl Config {
 
     /// Parses `text`, the content of the file at `path`. The result lacks the values of the [`NodeFile`].
     pub(crate) fn without_node(path: &Path, text: &str) -> anyhow::Result<Self> {
-        retired::refuse(path, text)?;
         let config: Self = toml::from_str(text)
             .with_context(|| format!("the configuration {} cannot be parsed", path.display()))?;
         Ok(Self { path: path.to_owned(), ..config })
@@ -389,12 +388,6 @@ mod tests {
     #[test]
     fn the_defaults_are_safe() {
         assert_eq!(config(|_| {}), Vec::<String>::new());
-    }
-
-    #[test]
-    fn the_key_of_observe_mode_is_refused_with_advice() {
-        let error = Config::parse(Path::new("holdfast.toml"), "[cluster]\nobserve = true", None).unwrap_err();
-        assert!(error.to_string().contains("remove [cluster] observe from holdfast.toml"), "{error}");
     }
 
     #[test]

@@ -282,7 +282,7 @@ pub enum Request {
     Claim(Reclaim),
     /// Claims several opens of a reconnecting client before the client asks for them. Either all claims
     /// succeed or none does. The proposer later sends [`Self::GrantClaim`] or [`Self::Disconnect`] for each
-    /// open. Needs cluster version 5.
+    /// open.
     ClaimAhead {
         /// The opens to claim. Each must be an orphan in a share that the proposing node serves.
         opens: Vec<DurableFileId>,

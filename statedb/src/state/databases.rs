@@ -8,9 +8,9 @@
 //! - A member is removed only while the SMB service of its node is down. After the removal, other members
 //!   take over the records that are stored on that node. `smbd` uses those records without asking `clusterd`,
 //!   so it must have stopped by then.
-//! - From cluster version 4 on, a member joins only while the SMB service of its node is down. Each
-//!   incarnation of the service therefore runs with only one member. So the `NodeDown` entry for an
-//!   incarnation cannot expel a member that joined later.
+//! - A member joins only while the SMB service of its node is down. Each incarnation of the service therefore
+//!   runs with only one member. So the `NodeDown` entry for an incarnation cannot expel a member that joined
+//!   later.
 //! - A transaction is applied only if the database still has the sequence number that the writer read.
 
 use std::collections::BTreeMap;
@@ -115,8 +115,7 @@ pub type RowKey = (Arc<str>, [u8; 16]);
 /// A change of the cluster databases. Each is idempotent, and has no effect unless its conditions hold.
 #[derive(Clone, Debug, PartialEq, Eq, Display)]
 pub enum DatabaseChange {
-    /// Adds a member. The node must not have a member yet. From cluster version 4 on, the node's SMB service
-    /// must also be down.
+    /// Adds a member. The node must not have a member yet. Its SMB service must be down.
     #[display("join-databases {node} view={view}")]
     Join {
         /// Its node.

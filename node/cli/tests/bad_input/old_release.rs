@@ -151,7 +151,7 @@ fn old_databases_of_clusterd_are_refused_and_left_untouched() {
 }
 
 #[test]
-fn an_old_configuration_is_refused_with_all_its_retired_keys_and_left_untouched() {
+fn an_old_configuration_is_refused_and_left_untouched() {
     let site = Site::alone();
     site.write_config(
         r#"
@@ -164,6 +164,8 @@ fn an_old_configuration_is_refused_with_all_its_retired_keys_and_left_untouched(
         data_dir = "data"
         "#,
     );
-    let keys = "[cluster] nodes, [cluster.limits] waiting_max, [node] id";
-    assert_refused_untouched(command(&site, "run"), &site.path(""), keys);
+    let dir = site.path("");
+    let before = contents(&dir);
+    assert_says(&refused(command(&site, "run")), &[&dir.display().to_string(), "unknown field"]);
+    assert!(contents(&dir) == before, "{dir:?} has changed");
 }

@@ -1,9 +1,7 @@
-//! The configuration keys that release 0.3.0 accepted, and that no longer exist. A node refuses them, and
-//! `holdfast restore` removes them from a backup of that release.
+//! Converts the configuration in a backup of release 0.3.0, for `holdfast restore`. A node refuses the keys
+//! that no longer exist, like any other unknown key.
 
-use std::path::Path;
-
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use cluster::config::{Profile, TimingConfig, WrittenTiming};
 use toml::{Table, Value};
 
@@ -56,7 +54,7 @@ pub fn convert(config: &str, node_file: Option<&str>, cluster_id: u64) -> anyhow
     let notes = Vec::from_iter(leave_fixed_links_alone(&mut written));
     complete_timing(&mut written);
     rename_log_targets(&mut written);
-    remove(&mut written);
+    remove_retired_keys(&mut written);
     let config = if written == original { config.to_owned() } else { written.to_string() };
     Ok(Converted { config, node_file: node.text()?, notes })
 }
@@ -113,40 +111,22 @@ fn node_named_in(config: &Table) -> anyhow::Result<NodeFile> {
     })
 }
 
-/// Fails if the configuration `text` has retired keys. Errors of syntax are left to the caller.
-pub(super) fn refuse(path: &Path, text: &str) -> anyhow::Result<()> {
-    let found = remove(&mut text.parse::<Table>().unwrap_or_default());
-    ensure!(
-        found != ["[samba.dfs] failover"],
-        "[samba.dfs] failover no longer exists: remove it from {}. If it was false, first make the nodes with delayed copies remote nodes: see docs/operating/second-site.md",
-        path.display()
-    );
-    ensure!(
-        found.is_empty(),
-        "the configuration has keys of Holdfast 0.3.0 that no longer exist: remove {} from {}. If this node has run that release, follow \"From 0.3.0 or earlier\" in docs/operating/upgrade.md instead",
-        found.join(", "),
-        path.display()
-    );
-    Ok(())
-}
-
 fn section_of<'a>(config: &'a mut Table, section: &str) -> Option<&'a mut Table> {
     section.split('.').try_fold(config, |table, name| table.get_mut(name)?.as_table_mut())
 }
 
-/// Removes the retired keys, and returns their names.
-fn remove(config: &mut Table) -> Vec<String> {
-    let mut removed = Vec::new();
+fn remove_retired_keys(config: &mut Table) {
     for (section, key) in KEYS {
-        if section_of(config, section).and_then(|table| table.remove(key)).is_some() {
-            removed.push(format!("[{section}] {key}"));
+        if let Some(table) = section_of(config, section) {
+            table.remove(key);
         }
     }
-    removed
 }
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
     use crate::config::Config;
     use crate::setup::founding::SAMPLE;
@@ -178,6 +158,15 @@ mod tests {
         let limits = String::from_iter(limits.map(|(_, key)| format!("limits.{key} = 2\n")));
         let (config, _) = load(&format!("id = '1f'\nobserve = true\n{limits}limits.locks_max = 77"), "");
         assert_eq!(config.cluster.limits.locks_max, 77);
+    }
+
+    #[test]
+    fn a_node_refuses_each_retired_key() {
+        for (section, key) in KEYS {
+            let error = Config::without_node(Path::new("holdfast.toml"), &format!("{section}.{key} = 1"));
+            let error = format!("{:#}", error.unwrap_err());
+            assert!(error.contains(&format!("unknown field `{key}`")), "{error}");
+        }
     }
 
     #[test]

@@ -40,7 +40,6 @@ pub enum Topology {
     ActivePassive,
     /// One node at a time serves a share. Each has its own users and secrets.
     #[default]
-    #[value(alias = "unchanged")]
     Separate,
     /// CTDB goes on sharing Samba's databases, and Holdfast runs beside it.
     BesideCtdb,
