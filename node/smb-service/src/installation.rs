@@ -67,7 +67,7 @@ pub(crate) struct SmbdSetup {
     /// The run directory of the sidecar.
     pub run_dir: PathBuf,
     /// The rules that depend on whether this `smbd` shares its opens with other nodes.
-    pub topology: Arc<dyn Topology>,
+    pub topology: Topology,
     /// The current share options of smb.conf.
     pub shares: Arc<Shares>,
     /// The machine on which `smbd` runs.
@@ -104,7 +104,7 @@ impl SmbdSetup {
     }
 
     pub(crate) fn new(config: &SambaConfig, shares: Arc<Shares>, host: &'static dyn Host) -> Self {
-        let topology = topology::of(&shares.config());
+        let topology = Topology::of(&shares.config());
         info!(databases = ?topology.location(), "read the configuration of Samba");
         Self {
             records: Mutex::new(Records::NotSeen),

@@ -314,7 +314,7 @@ impl Registrar {
     /// registered it. Checking `smb.conf` is not enough, because the file may have changed since `smbd`
     /// started.
     fn check_open_databases(&self, hello: &Hello) {
-        let topology = &*self.smbd.topology;
+        let topology = &self.smbd.topology;
         if let Some(database) = admission::wrongly_clustered_database(hello.main_process, topology) {
             self.context.problems.report(format!(
                 "smbd was ended, because it was started with other clustering options and had {} open: \

@@ -34,7 +34,7 @@ pub(crate) fn has_other_smb_conf(main_process: u32, theirs: &Path, ours: &Path) 
 /// for `topology`. The open descriptors are examined because the current `smb.conf` proves nothing: Samba
 /// chooses the mode once, when it opens the database. Returns `None` if there is no such database, or if the
 /// process's descriptors cannot be read.
-pub(crate) fn wrongly_clustered_database(pid: u32, topology: &dyn Topology) -> Option<PathBuf> {
+pub(crate) fn wrongly_clustered_database(pid: u32, topology: &Topology) -> Option<PathBuf> {
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
     let mut files = descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok());
     files.find(|file| topology.is_foreign_database(file))
@@ -58,8 +58,6 @@ mod tests {
     use std::process::Command;
 
     use super::*;
-    use crate::installation::topology::samba_cluster::SambaCluster;
-    use crate::installation::topology::separate_servers::SeparateServers;
 
     #[test]
     fn an_open_database_shows_whether_a_process_is_clustered() {
@@ -70,12 +68,12 @@ mod tests {
             let file = fs::File::create(dir.path().join(name)).unwrap();
             let mut child = Command::new("sleep").arg("60").stdin(file).spawn().unwrap();
             fs::remove_file(dir.path().join(name)).unwrap();
-            let is_wrong = |topology: &dyn Topology| {
+            let is_wrong = |topology: &Topology| {
                 wrongly_clustered_database(child.id(), topology).is_some_and(|file| file.starts_with(&dir))
             };
             let found = (
-                is_wrong(&SambaCluster { socket: PathBuf::new() }),
-                is_wrong(&SeparateServers { lock_directory: PathBuf::new() }),
+                is_wrong(&Topology::SharedOpens { socket: PathBuf::new() }),
+                is_wrong(&Topology::PrivateOpens { lock_directory: PathBuf::new() }),
             );
             child.kill().unwrap();
             child.wait().unwrap();

@@ -9,7 +9,7 @@ use statedb::{CloseReason, DurableFileId, FileKey, LeaseId, Open, OpenDescriptio
 use support::error_chain::chain;
 use tracing::{debug, info};
 
-use crate::installation::topology::{MinorChange, MissingEntry};
+use crate::installation::topology::MinorChange;
 use crate::opens::local_opens::{Changed, LocalOpen, LocalOpens, UNKNOWN_PROCESS, described, process_of};
 use crate::process::connection::SmbdConnection;
 use crate::process::refused::Refused;
@@ -182,10 +182,10 @@ fn effects_of_share_modes(
     let is_missing = |open: &Open| {
         !locking.as_ref().is_ok_and(|record| record.has_disconnected(open.description.durable_file_id))
     };
-    let orphans = match topology.explain_missing_entry() {
-        MissingEntry::Purged => opens.others_sharing(record, is_missing),
-        MissingEntry::Inconclusive => Vec::new(),
-    };
+    // A missing entry means that the process has purged a disconnected open, because another client wants the
+    // file. In a shared record, any node may have removed or lost it: `opens::ctdb::remote_opens` examines that.
+    let is_purge_certain = !topology.shares_opens();
+    let orphans = if is_purge_certain { opens.others_sharing(record, is_missing) } else { Vec::new() };
     if affected.is_empty() && orphans.is_empty() {
         return Ok(effects);
     }
@@ -225,10 +225,7 @@ fn effects_of_share_modes(
             // Another process has removed the open's share-mode entry. That is a purge, which smbd does only
             // if the open is disconnected or its process is dead. The open's own record stays in place, so
             // close the open in the cluster now, or its client could reclaim it with a stale cache.
-            ImageChange::Gone
-                if topology.explain_missing_entry() == MissingEntry::Purged
-                    && is_purged_by(opens, process, &local, &before) =>
-            {
+            ImageChange::Gone if is_purge_certain && is_purged_by(opens, process, &local, &before) => {
                 effects.purged.push(local.description.durable_file_id);
             }
             // The open is being closed, which is reported when smbd deletes the open's own record.

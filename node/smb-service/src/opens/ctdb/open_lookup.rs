@@ -34,7 +34,7 @@ use tracing::{debug, warn};
 
 use crate::CLIENT_POLL_INTERVAL;
 use crate::HELD_MAX;
-use crate::installation::topology::samba_cluster::placer_of_orphans;
+use crate::installation::topology::placer_of_orphans;
 use crate::key_filter::KeyFilter;
 use crate::opens::local_opens::LocalOpens;
 use crate::opens::orphans::progress::Reconciled;

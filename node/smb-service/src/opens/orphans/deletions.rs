@@ -40,7 +40,6 @@ use tracing::{debug, error, info, warn};
 use super::databases::with_databases;
 use super::examinations::Examinations;
 use crate::CLIENT_POLL_INTERVAL;
-use crate::installation::topology::IfUnmounted;
 use crate::opens::local_opens::LocalOpens;
 use crate::process::file_state;
 use crate::process::processes::is_ending_or_killed;
@@ -86,7 +85,8 @@ struct Work {
 struct Job {
     share: ShareName,
     step: Step,
-    if_unmounted: IfUnmounted,
+    /// Whether the deletion is retried when a client enters the share, if the storage is not mounted.
+    waits_for_mount: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -178,9 +178,10 @@ impl Deletions {
                 .collect()
         });
         work.jobs.retain(|file, _| pending.get(file).is_some_and(Option::is_some));
-        let if_unmounted = self.opens.smbd.topology.if_unmounted();
+        // If one node at a time serves a share, its storage may arrive only with the first client.
+        let waits_for_mount = !self.opens.smbd.topology.shares_opens();
         for (file, share) in pending.into_iter().filter_map(|(file, share)| Some((file, share?))) {
-            work.jobs.entry(file).or_insert(Job { share, step: Step::Queued, if_unmounted });
+            work.jobs.entry(file).or_insert(Job { share, step: Step::Queued, waits_for_mount });
         }
     }
 
@@ -189,7 +190,7 @@ impl Deletions {
     pub(crate) fn note_entry(&self, share: &ShareName) {
         self.follow_state();
         for job in self.work.lock().jobs.values_mut().filter(|job| job.share == *share) {
-            job.if_unmounted = IfUnmounted::GiveUp;
+            job.waits_for_mount = false;
             if job.step == Step::NotMounted {
                 job.step = Step::Queued;
             }
@@ -304,7 +305,7 @@ impl Deletions {
         let step = self.work.lock().jobs.get_mut(&file).map(|job| {
             job.step = match result {
                 Deleted::InUse => Step::InUse { since: Instant::now() },
-                Deleted::NotMounted if job.if_unmounted == IfUnmounted::WaitForClient => Step::NotMounted,
+                Deleted::NotMounted if job.waits_for_mount => Step::NotMounted,
                 _ => Step::Ended,
             };
             job.step

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use statedb::{DurableFileId, FileKey, Open, OpenDescription, Owner, ShareName, State, TransitionKind};
 
 use super::crashed_processes::CrashedProcesses;
-use crate::installation::topology::{Leftovers, Placer, Topology};
+use crate::installation::topology::{Placer, Topology};
 
 /// How many opens have their records stored or removed in one batch. A batch delays the handling of state
 /// changes, by a few hundred milliseconds at most. All orphans of one file go into the same batch, even if
@@ -89,7 +89,7 @@ pub(super) struct Plan {
 pub(super) struct Records {
     /// The owner of the databases. While no `smbd` is registered, this is `None` and there is no work to do.
     pub(super) incarnation: Option<Owner>,
-    topology: Arc<dyn Topology>,
+    topology: Topology,
     crashed: Arc<CrashedProcesses>,
     held: BTreeMap<DurableFileId, Held>,
 }
@@ -98,7 +98,7 @@ impl Records {
     /// Starts with empty databases.
     pub(super) fn new(
         incarnation: Option<Owner>,
-        topology: Arc<dyn Topology>,
+        topology: Topology,
         crashed: Arc<CrashedProcesses>,
     ) -> Self {
         Self { incarnation, topology, crashed, held: BTreeMap::new() }
@@ -128,7 +128,7 @@ impl Records {
             (Target::Gone, _) if held == Some(HeldKind::Connected) => self.note_removed(id),
             // The records are shared, and another node is now responsible for them, so just stop tracking
             // them.
-            (Target::Elsewhere, _) if self.topology.leftovers() == Leftovers::Leave => self.note_removed(id),
+            (Target::Elsewhere, _) if self.topology.shares_opens() => self.note_removed(id),
             _ => {
                 // Mark the records as outdated. The open may become an orphan again before its records are
                 // removed, and must then be placed anew.
@@ -211,7 +211,8 @@ impl Records {
     /// Starts to track the records of a disconnected open. The sidecar found these records after it
     /// restarted. The cluster may have closed the open in the meantime.
     pub(super) fn note_leftover(&mut self, state: &State, id: DurableFileId, file: FileKey) {
-        if self.topology.leftovers() == Leftovers::CleanUp {
+        // Another node may be using shared records, whereas only this node can remove private ones.
+        if !self.topology.shares_opens() {
             let is_current = is_unchanged_orphan(state, id, self.incarnation);
             let kind = if is_current { HeldKind::Orphan } else { HeldKind::Disconnected };
             self.held.insert(id, Held { file, kind });

@@ -144,7 +144,7 @@ impl ToCompare {
 impl PerIncarnation {
     fn new(incarnation: Option<Owner>, smbd: &SmbdSetup, crashed_processes: &Arc<CrashedProcesses>) -> Self {
         Self {
-            records: Records::new(incarnation, Arc::clone(&smbd.topology), Arc::clone(crashed_processes)),
+            records: Records::new(incarnation, smbd.topology.clone(), Arc::clone(crashed_processes)),
             has_read_databases: false,
             to_compare: ToCompare { all: true, ..ToCompare::default() },
             queue: Queue::default(),

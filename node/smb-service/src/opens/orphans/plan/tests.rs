@@ -9,8 +9,6 @@ use statedb::{
 use self::Fate::*;
 use self::Mode::*;
 use super::*;
-use crate::installation::topology::samba_cluster::SambaCluster;
-use crate::installation::topology::separate_servers::SeparateServers;
 
 const ID: DurableFileId = DurableFileId(1);
 
@@ -57,10 +55,10 @@ impl Cluster {
         Self { mode, state: State::new(Limits::DEFAULT), sequences: BTreeMap::new() }
     }
 
-    fn topology(&self) -> Arc<dyn Topology> {
+    fn topology(&self) -> Topology {
         match self.mode {
-            Separate => Arc::new(SeparateServers { lock_directory: "/lock".into() }),
-            Ctdb => Arc::new(SambaCluster { socket: "/ctdbd.socket".into() }),
+            Separate => Topology::PrivateOpens { lock_directory: "/lock".into() },
+            Ctdb => Topology::SharedOpens { socket: "/ctdbd.socket".into() },
         }
     }
 
