@@ -1,5 +1,9 @@
 //! Converts open ids, file keys and file states between the types of the shim protocol and the types of the
 //! replicated state.
+//!
+//! Each side has its own `FileStamp` and `FileState` on purpose. The replicated ones are stored, and change
+//! only with a cluster version. Those of the shim change with its protocol, and lack the fields that only the
+//! cluster may set. The shim must also not link `statedb`.
 
 use statedb::{DurableFileId, FileKey, FileStamp, FileState};
 
