@@ -1128,6 +1128,21 @@ mod tests {
         assert_eq!(encoded_request(&request, 0x2A), expected);
     }
 
+    /// The sidecar compares the versions only after it has decoded the Hello, so these bytes must never change.
+    #[test]
+    fn the_hello_of_release_0_4_0_is_understood_and_so_is_its_refusal() {
+        let header = [58, 0, 0, 0, 1, 0, 0, 0, 7, 0, 0, 0];
+        let pids = [1, 0, 0, 0, 2, 0, 0, 0];
+        let five_empty_strings = [0; 20];
+        let hello = [&header[..], &[16, 0], &[0xAA; 16], &pids, &five_empty_strings].concat();
+        std::assert_matches!(
+            Request::decode(&hello),
+            Ok((7, Request::Hello { protocol: 16, main_pid: 1, pid: 2, .. }))
+        );
+        let refusal = encoded_reply(&Reply::Refuse { tdb_error: TdbError::Io }, 7);
+        assert_eq!(refusal, [13, 0, 0, 0, 0x83, 0, 0, 0, 7, 0, 0, 0, 2]);
+    }
+
     #[test]
     fn a_frame_cut_anywhere_is_refused() {
         for request in requests() {
