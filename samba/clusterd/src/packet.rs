@@ -49,8 +49,8 @@ pub(crate) struct Packet<'a> {
 
 #[derive(Debug)]
 pub(crate) enum Request<'a> {
-    // Even a call that only reads copies the record into this node's tdb file, to keep `smbd` from using stale
-    // byte-range locks. `smbd` caches those locks until the local tdb file changes. Before another node
+    // Even a call that only reads copies the record into this node's tdb file, to keep `smbd` from using
+    // stale byte-range locks. `smbd` caches those locks until the local tdb file changes. Before another node
     // changes the record, it has to invalidate our copy. That writes to the file, so `smbd` drops its cache.
     Call { call: Call, database: DatabaseId, key: &'a [u8] },
     Message { srvid: u64, data: &'a [u8] },

@@ -1128,7 +1128,8 @@ mod tests {
         assert_eq!(encoded_request(&request, 0x2A), expected);
     }
 
-    /// The sidecar compares the versions only after it has decoded the Hello, so these bytes must never change.
+    /// The sidecar compares the versions only after it has decoded the Hello, so these bytes must never
+    /// change.
     #[test]
     fn the_hello_of_release_0_4_0_is_understood_and_so_is_its_refusal() {
         let header = [58, 0, 0, 0, 1, 0, 0, 0, 7, 0, 0, 0];

@@ -1,5 +1,5 @@
-//! The rules that depend on whether the `smbd`s of the nodes share their opens. In this crate, "CTDB" includes
-//! `clusterd`, which serves the same socket.
+//! The rules that depend on whether the `smbd`s of the nodes share their opens. In this crate, "CTDB"
+//! includes `clusterd`, which serves the same socket.
 //!
 //! [`Topology`] contains the rules, and keeps no state.
 //! [`Coordination`](crate::opens::coordination::Coordination) performs the steps that involve other nodes.
@@ -68,8 +68,9 @@ impl Topology {
     /// Rereads the clustering options from `smb.conf` if they matter, before the sidecar decides whether to
     /// accept a newly started `smbd`.
     pub(crate) async fn refresh_options(&self, shares: &Arc<Shares>) {
-        // Clustering may just have been switched off, and an `smbd` without it could grant opens that conflict
-        // with those of other nodes. A contradiction, in turn, may have been corrected since the last reading.
+        // Clustering may just have been switched off, and an `smbd` without it could grant opens that
+        // conflict with those of other nodes. A contradiction, in turn, may have been corrected since the
+        // last reading.
         if self.shares_opens() || self.is_contradicted_by(shares) {
             shares.refresh_clustering().await;
         }
@@ -152,7 +153,8 @@ impl Topology {
             // Let Samba refuse this one reclaim. If the client were reset, each retry would wait for the same
             // hung process, and the client would lose its other handles too.
             PrivateOpens { .. } => Reply::Proceed,
-            // Reset the client's connection, so that it retries. After a refusal, it would give up its handle.
+            // Reset the client's connection, so that it retries. After a refusal, it would give up its
+            // handle.
             SharedOpens { .. } => Reply::SelfFence,
         }
     }

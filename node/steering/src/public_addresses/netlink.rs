@@ -140,8 +140,8 @@ mod tests {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Runs `test` with the index of the interface `here`. It has a thread of its own, so that the other tests
-    /// do not enter the new network namespace.
+    /// Runs `test` with the index of the interface `here`. It has a thread of its own, so that the other
+    /// tests do not enter the new network namespace.
     fn in_new_network(test: fn(u32)) {
         let thread = std::thread::spawn(move || {
             unshare(CloneFlags::CLONE_NEWNET).expect("root makes networks; a container needs CAP_SYS_ADMIN");

@@ -183,7 +183,8 @@ fn effects_of_share_modes(
         !locking.as_ref().is_ok_and(|record| record.has_disconnected(open.description.durable_file_id))
     };
     // A missing entry means that the process has purged a disconnected open, because another client wants the
-    // file. In a shared record, any node may have removed or lost it: `opens::ctdb::remote_opens` examines that.
+    // file. In a shared record, any node may have removed or lost it: `opens::ctdb::remote_opens` examines
+    // that.
     let is_purge_certain = !topology.shares_opens();
     let orphans = if is_purge_certain { opens.others_sharing(record, is_missing) } else { Vec::new() };
     if affected.is_empty() && orphans.is_empty() {
