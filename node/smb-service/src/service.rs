@@ -570,7 +570,7 @@ pub(crate) async fn protect(
     let pid = connection.pid();
     let incarnation = match registrar.join(&hello, pid).await {
         Ok(Some(incarnation)) => incarnation,
-        Ok(None) => return connection.reply(&Reply::SelfFence).await,
+        Ok(None) => return connection.reply(&Reply::Exit).await,
         Err(refusal) => {
             registrar.context.problems.report(refusal);
             return connection.reply(&Reply::Refuse { tdb_error: TdbError::Io }).await;

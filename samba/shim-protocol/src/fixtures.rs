@@ -175,7 +175,7 @@ pub fn replies() -> Vec<Reply> {
         Reply::UnprotectedShare,
         Reply::SyncEachChange,
         Reply::Need { keys: vec![wanted(Database::Locking), wanted(Database::Brlock)] },
-        Reply::SelfFence,
+        Reply::Exit,
         Reply::Retry,
         Reply::Unavailable { is_served_elsewhere: true },
         Reply::AtOtherSite,

@@ -555,7 +555,7 @@ pub enum Reply {
     Proceed,
     /// The shim must fail the operation without calling libtdb, and make `tdb_error()` return the given
     /// error. If Samba may already have changed something for the current SMB request, the process exits
-    /// instead, as after [`Reply::SelfFence`].
+    /// instead, as after [`Reply::Exit`].
     Refuse {
         /// The error that `smbd` gets.
         tdb_error: TdbError,
@@ -579,7 +579,7 @@ pub enum Reply {
     /// The process must exit at once, without storing another record or responding to its client. The client
     /// will then reconnect. The sidecar sends this reply in two cases: the process belongs to an `smbd`
     /// instance that a newer instance has replaced, or no correct response to the client is possible.
-    SelfFence,
+    Exit,
     /// The process should repeat its request, which may succeed now. For example, the storage of a share may
     /// have been mounted in the meantime.
     Retry,
@@ -817,7 +817,7 @@ messages!(Reply {
     0x82 => Proceed,
     0x83 => Refuse { tdb_error },
     0x84 => Need { keys },
-    0x85 => SelfFence,
+    0x85 => Exit,
     0x86 => Skip,
     0x87 => Retry,
     0xB0 => Unavailable { is_served_elsewhere },

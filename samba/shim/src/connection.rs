@@ -393,7 +393,7 @@ impl Connection {
                         return Ok(Reply::Refuse { tdb_error });
                     }
                 }
-                Reply::Welcome | Reply::SelfFence => return Err(Failure::Lost),
+                Reply::Welcome | Reply::Exit => return Err(Failure::Lost),
                 reply => return Ok(reply),
             }
         }
@@ -520,7 +520,7 @@ impl Connection {
         }
         if !self.welcomed {
             match self.hello_response() {
-                Some(Reply::SelfFence) => self_fence::end_process(),
+                Some(Reply::Exit) => self_fence::end_process(),
                 Some(reply) if self.end_hello(&reply).is_err() => return true,
                 _ => {}
             }
@@ -581,14 +581,14 @@ impl Connection {
     }
 
     /// Waits for the sidecar's next reply to `request_id`. Replies to earlier requests are skipped. A
-    /// `SelfFence` reply terminates the process regardless of its request id.
+    /// `Exit` reply terminates the process regardless of its request id.
     fn receive(&mut self, request_id: u32, wait: &Wait) -> Result<Reply, Failure> {
         let mut chunk = [0_u8; 4096];
         loop {
             wait.check()?;
             if let Some(frame) = self.received.take_frame().map_err(|_| Failure::Lost)? {
                 match Reply::decode(&frame).map_err(|_| Failure::Lost)? {
-                    (_, Reply::SelfFence) => self_fence::end_process(),
+                    (_, Reply::Exit) => self_fence::end_process(),
                     (answered, reply) if answered == request_id => return Ok(reply),
                     _ => continue,
                 }

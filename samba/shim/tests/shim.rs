@@ -412,7 +412,7 @@ fn a_process_ends_when_its_lease_is_withdrawn() {
 #[test(Libtdb)]
 fn a_process_that_is_told_to_end_stores_nothing_more() {
     let (rig, mut program) = Rig::bound(LONG);
-    rig.sidecar.request_of(&mut program, &store(TRACKED, "00000002", "bb")).reply(Reply::SelfFence);
+    rig.sidecar.request_of(&mut program, &store(TRACKED, "00000002", "bb")).reply(Reply::Exit);
     assert_eq!(program.ended_by(), Some(SIGKILL));
     assert_eq!(rig.observer().call(&format!("fetch {TRACKED} 00000002")), "-");
 }
@@ -421,7 +421,7 @@ fn a_process_that_is_told_to_end_stores_nothing_more() {
 fn an_idle_process_is_ended_by_the_answer_to_its_hello() {
     let rig = Rig::start();
     let mut program = rig.program();
-    rig.sidecar.hello().reply(Reply::SelfFence);
+    rig.sidecar.hello().reply(Reply::Exit);
     assert_eq!(program.ended_by(), Some(SIGKILL));
 }
 
@@ -604,7 +604,7 @@ fn a_refused_read_takes_no_lock_and_an_order_to_exit_ends_the_process() {
     assert_eq!(program.answer(), format!("error {}", TdbError::Lock as u8));
     // Try to lock the record again. The shim never asks the sidecar while the process holds a chain lock. So
     // if this call sends a request, the refused call above cannot have taken the lock.
-    rig.sidecar.request_of(&mut program, &lock).reply(Reply::SelfFence);
+    rig.sidecar.request_of(&mut program, &lock).reply(Reply::Exit);
     assert_eq!(program.ended_by(), Some(SIGKILL));
 }
 

@@ -155,7 +155,7 @@ impl Topology {
             PrivateOpens { .. } => Reply::Proceed,
             // Reset the client's connection, so that it retries. After a refusal, it would give up its
             // handle.
-            SharedOpens { .. } => Reply::SelfFence,
+            SharedOpens { .. } => Reply::Exit,
         }
     }
 

@@ -80,7 +80,7 @@ impl Incarnation {
         self.capture.note_request(process);
         if self.capture.may_have_lost_records(connection) {
             info!(process, "disconnecting a client so that it retries: a node has left during its reclaim");
-            return Ok(Some(Reply::SelfFence));
+            return Ok(Some(Reply::Exit));
         }
         let replied = match Scope::of(request) {
             Some(scope) => match self.capture.replicate(request, scope, connection).await {

@@ -356,7 +356,7 @@ impl Capture {
             (Action::Disconnect, Some(local), _) => self.disconnected(local, value, process).await?,
             (Action::Reset, ..) => {
                 info!(durable_file_id = %id, "disconnecting a client so that it retries: its previous process still has the open, or the open was closed during its reclaim");
-                return Ok(Reply::SelfFence);
+                return Ok(Reply::Exit);
             }
             (Action::Proceed, ..) => {}
             (Action::NotDurable, ..) => return Ok(Reply::NotDurable),

@@ -147,7 +147,7 @@ impl Coordination for Ctdb {
         Box::pin(async move {
             let Some(clusterd) = &self.clusterd else { return Reply::Proceed };
             let is_mirrored = clusterd.mirror(record.database, record.key, stored).await;
-            if is_mirrored { Reply::Proceed } else { Reply::SelfFence }
+            if is_mirrored { Reply::Proceed } else { Reply::Exit }
         })
     }
 

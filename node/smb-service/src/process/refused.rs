@@ -133,7 +133,7 @@ impl Refused {
                 return Ok(None);
             }
             Self::Connection(error) => return Err(error),
-            Self::Request(RequestError::Ended) => return Ok(Some(Reply::SelfFence)),
+            Self::Request(RequestError::Ended) => return Ok(Some(Reply::Exit)),
             Self::Unprotected(_) => return Ok(Some(Reply::Proceed)),
             _ => {}
         }

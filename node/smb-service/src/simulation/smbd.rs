@@ -398,7 +398,7 @@ impl Smbd {
         loop {
             let until_ns = self.page(|page| page.serving_until(&instance));
             is_bound |= until_ns.is_some();
-            if self.receive() == Some(Reply::SelfFence)
+            if self.receive() == Some(Reply::Exit)
                 || (is_bound && until_ns <= Some(shim_protocol::page::now_ns()))
             {
                 world(|world| world.note(format!("smbd of node {} has self-fenced", self.node)));
@@ -505,7 +505,7 @@ impl Smbd {
             match self.receive() {
                 _ if self.connection.is_none() => is_sent = false,
                 Some(Reply::Need { keys }) => self.send_records(keys),
-                Some(Reply::SelfFence) => world(|world| world.kill(|process| process.pid == self.pid)),
+                Some(Reply::Exit) => world(|world| world.kill(|process| process.pid == self.pid)),
                 Some(reply) => return reply,
                 None if !std::mem::replace(&mut is_sent, true) => {
                     if matches!(

@@ -308,7 +308,7 @@ impl Examinations {
         if self.opens.replica.timeouts().version() < ClusterVersion::V7 {
             return Reply::Proceed;
         }
-        if self.commit(Command::DoubtOpen { open }).await { Reply::Proceed } else { Reply::SelfFence }
+        if self.commit(Command::DoubtOpen { open }).await { Reply::Proceed } else { Reply::Exit }
     }
 
     /// Returns whether the command has been applied here.
