@@ -88,7 +88,7 @@ pub struct NodeConfig {
     pub data_dir: PathBuf,
     /// A tmpfs directory for the note that the watchdog runs. By default, that note is in `data_dir`.
     pub memory_dir: Option<PathBuf>,
-    /// The directory with the certificates of this node. See [`cluster::net::tls`].
+    /// The directory with the certificates of this node. See [`pki::tls`].
     #[serde(default = "default_tls")]
     pub tls: PathBuf,
     /// Disables mutual TLS. Allowed only if all nodes run on one machine. Every local user then has full
@@ -169,7 +169,6 @@ impl Config {
 
     /// Parses `text`, the content of the file at `path`. The result lacks the values of the [`NodeFile`].
     pub(crate) fn without_node(path: &Path, text: &str) -> anyhow::Result<Self> {
-        retired::refuse(path, text)?;
         let config: Self = toml::from_str(text)
             .with_context(|| format!("the configuration {} cannot be parsed", path.display()))?;
         Ok(Self { path: path.to_owned(), ..config })
@@ -389,12 +388,6 @@ mod tests {
     #[test]
     fn the_defaults_are_safe() {
         assert_eq!(config(|_| {}), Vec::<String>::new());
-    }
-
-    #[test]
-    fn the_key_of_observe_mode_is_refused_with_advice() {
-        let error = Config::parse(Path::new("holdfast.toml"), "[cluster]\nobserve = true", None).unwrap_err();
-        assert!(error.to_string().contains("remove [cluster] observe from holdfast.toml"), "{error}");
     }
 
     #[test]

@@ -555,7 +555,7 @@ pub enum Reply {
     Proceed,
     /// The shim must fail the operation without calling libtdb, and make `tdb_error()` return the given
     /// error. If Samba may already have changed something for the current SMB request, the process exits
-    /// instead, as after [`Reply::SelfFence`].
+    /// instead, as after [`Reply::Exit`].
     Refuse {
         /// The error that `smbd` gets.
         tdb_error: TdbError,
@@ -579,7 +579,7 @@ pub enum Reply {
     /// The process must exit at once, without storing another record or responding to its client. The client
     /// will then reconnect. The sidecar sends this reply in two cases: the process belongs to an `smbd`
     /// instance that a newer instance has replaced, or no correct response to the client is possible.
-    SelfFence,
+    Exit,
     /// The process should repeat its request, which may succeed now. For example, the storage of a share may
     /// have been mounted in the meantime.
     Retry,
@@ -817,7 +817,7 @@ messages!(Reply {
     0x82 => Proceed,
     0x83 => Refuse { tdb_error },
     0x84 => Need { keys },
-    0x85 => SelfFence,
+    0x85 => Exit,
     0x86 => Skip,
     0x87 => Retry,
     0xB0 => Unavailable { is_served_elsewhere },
@@ -1126,6 +1126,22 @@ mod tests {
         let request = Request::Delete { database: Database::Brlock, key: vec![0xAA, 0xBB] };
         let expected = [19, 0, 0, 0, 3, 0, 0, 0, 0x2A, 0, 0, 0, 3, 2, 0, 0, 0, 0xAA, 0xBB];
         assert_eq!(encoded_request(&request, 0x2A), expected);
+    }
+
+    /// The sidecar compares the versions only after it has decoded the Hello, so these bytes must never
+    /// change.
+    #[test]
+    fn the_hello_of_release_0_4_0_is_understood_and_so_is_its_refusal() {
+        let header = [58, 0, 0, 0, 1, 0, 0, 0, 7, 0, 0, 0];
+        let pids = [1, 0, 0, 0, 2, 0, 0, 0];
+        let five_empty_strings = [0; 20];
+        let hello = [&header[..], &[16, 0], &[0xAA; 16], &pids, &five_empty_strings].concat();
+        std::assert_matches!(
+            Request::decode(&hello),
+            Ok((7, Request::Hello { protocol: 16, main_pid: 1, pid: 2, .. }))
+        );
+        let refusal = encoded_reply(&Reply::Refuse { tdb_error: TdbError::Io }, 7);
+        assert_eq!(refusal, [13, 0, 0, 0, 0x83, 0, 0, 0, 7, 0, 0, 0, 2]);
     }
 
     #[test]
