@@ -43,14 +43,14 @@
 //!   is set but the library cannot work, the process refuses all tree connects, and writes the reason to
 //!   syslog once.
 //! - If the library does not know the structures of the running Samba, it accesses none of them
-//!   (`module::without_module`).
+//!   (`module::shares::without_module`).
 //! - The running Samba counts as an unknown version if it lacks any symbol that this library declares
 //!   (`abi::symbols`).
 //! - The library interposes a function only if Samba calls it from outside the shared object that defines it.
 //!   The linker may bind a call within one shared object directly (`-Bsymbolic-functions`), and that call
 //!   would bypass this library.
 //! - The library refuses a client's request only before Samba has changed anything for that request
-//!   (`records::refuse`, `module::create_file`).
+//!   (`records::refuse`, `module::opens::create_file`).
 //! - After an interposed libtdb call, `errno` has the value that libtdb left in it.
 //! - Once a process has a service lease (it is *bound*) and can serve a client, it never runs without that
 //!   lease. A kernel timer kills the process, unless it is paused.

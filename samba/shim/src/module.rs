@@ -4,103 +4,28 @@
 //! on top, it sees each operation as the client requested it, and its own file operations pass through the
 //! share's other modules.
 //!
+//! Each part uses only those below it:
+//!
 //! | module | contents |
 //! |---|---|
-//! | `negotiate` | the capabilities with which Linux reclaims its handles at once |
-//! | `interfaces` | the addresses that a multichannel client is offered |
-//! | `previous_session` | a session setup that waits for a process that has been killed |
-//! | `tree_connect` | the gate at which a tree connect waits, and the options of a share |
-//! | `mark` | the mark on a share's root, which keeps a second cluster out |
-//! | `without_module` | the gate in an unknown Samba, which gets no module |
-//! | `create_file`, `wanted` | an open from its CREATE to its close, and how it becomes durable |
-//! | `own_opens` | what the next store of an open's record means |
-//! | `changes` | the operations that change a file |
-//! | `response` | what has to happen before a client gets a response |
-//! | `lookups` | the names and files that a response reveals without a handle of them |
-//! | `reclaim`, `moved_file`, `create_contexts` | a reclaim, and the comparison of its file |
-//! | `examination`, `doubt` | files that a dead process was changing, and handles whose file is in doubt |
-//! | `replay` | a CREATE that a client sends again, because its server died |
-//! | `stale_leases` | the leases that Samba leaves behind for disconnected opens |
-//! | `locks`, `lock_view` | the report of a LOCK with its lock sequence; the locks that a reclaim sees |
-//! | `kernel_locks`, `relock` | the byte-range locks that Samba mirrors in the kernel; their reclaim |
-//! | `persistent_locks` | the byte-range locks of persistent handles whose clients are away |
-//! | `sticky_time` | a write time that a client has set, when a write is interrupted |
-//! | `deletion` | files whose delete-on-close open has ended without its client |
-//! | `rehearsal` | dry runs of a tree connect and of a reclaim |
-//! | `impersonation` | connections to shares without a client, for deletions and rehearsals |
-//! | `groups` | the user's groups, which are replicated with an open |
-//! | `driver` | feeds the state machine of the crate `durability`, and carries out its actions |
-//! | `pending`, `output` | responses that wait for a sync, and the output that is held behind them |
-//! | `sockets` | the calls with which `smbd` sends its output |
-//! | `closed_files` | the sync of a changed file that is closed |
-//! | `files` | the files that this process has open |
-//! | `sync`, `task` | syncs of files and directories, and the threads that run them |
-//! | `depot` | syncs of the directories of `streams_depot` |
-//! | `unsynced` | which files of this machine have changes that are not synced |
-//! | `stamp` | the state of a file |
-//! | `files_at_rest` | reports of what other programs do to a file with durable opens |
-//! | `evictions` | the times that CephFS gives a file when it evicts a client |
-//! | `storage_session` | the CephFS sessions that the storage fence has to evict |
-//! | `dead_mount` | errors that wait for a failover |
-//! | `demand` | reports of whether a fault hurts clients |
-//! | `public_addresses` | the sockets at the public addresses, with `bind interfaces only` |
-//! | `other_mounts` | file ids that do not wait for the mounts of other shares |
+//! | `changes`, `response` | the operations that change a file, and the end of a request |
+//! | `opens` | CREATEs, reclaims, replays and deletions |
+//! | `workarounds` | what Samba itself gets wrong in a failover |
+//! | `data` | syncs, reports and held responses, as the crate `shim-core` decides them |
+//! | `shares` | tree connects |
+//! | `internal` | files that the shim opens for itself |
 //!
 //! Samba handles all requests of a process in one thread, so the state here is local to that thread.
 
 #![expect(unsafe_code, reason = "these are C functions")]
 
-mod batch;
 mod changes;
-mod changing;
-mod contention;
-mod create_contexts;
-mod create_file;
-mod dead_mount;
-mod deletion;
-mod demand;
-mod depot;
-mod doubt;
-mod driver;
-mod durable;
-mod evictions;
-mod examination;
-mod files_at_rest;
-mod groups;
-mod impersonation;
-mod interfaces;
-mod kernel_locks;
-pub(crate) mod lock_view;
-mod locks;
-mod mark;
-mod moved_file;
-mod negotiate;
-mod other_mounts;
-mod output;
-mod own_opens;
-mod persistent_locks;
-pub(crate) mod previous_session;
-mod public_addresses;
-mod reclaim;
-mod rehearsal;
-mod relock;
-mod replay;
-mod requests;
+mod data;
+mod internal;
+mod opens;
 mod response;
-mod sockets;
-mod stale_leases;
-mod stamp;
-mod sticky_time;
-mod storage_session;
-mod stores;
-mod sync;
-mod syncer;
-mod task;
-mod tree_connect;
-mod verifier;
-mod view;
-mod wanted;
-mod without_module;
+mod shares;
+mod workarounds;
 
 use std::cell::RefCell;
 use std::ffi::{CStr, c_char, c_int};
@@ -108,17 +33,22 @@ use std::mem::ManuallyDrop;
 use std::ptr;
 use std::sync::{Once, OnceLock};
 
-pub(crate) use self::create_file::{
+pub(crate) use self::data::locks::hold_back_locks;
+pub(crate) use self::data::stores::{before_record_changes, closes_only_open, grant, note_break, postpones};
+use self::data::{depot, driver, sockets, view};
+pub(crate) use self::opens::create_file::{
     NewOpen, groups_of_new_open, has_changed_nothing, is_opening, new_open, withhold_durability,
 };
-pub(crate) use self::locks::hold_back_locks;
-pub(crate) use self::negotiate::is_client_linux;
-pub(crate) use self::own_opens::own_opens;
-pub(crate) use self::persistent_locks::locks_are_read;
-pub(crate) use self::reclaim::{Claimed, is_claiming, is_reclaim, note_claim};
-pub(crate) use self::replay::{is_abandoned_attempt, may_be_replay, note_replay_cache};
-pub(crate) use self::stale_leases::{lease_is_read, note_purged};
-pub(crate) use self::stores::{before_record_changes, closes_only_open, grant, note_break, postpones};
+pub(crate) use self::opens::own_opens::own_opens;
+pub(crate) use self::opens::reclaim::{Claimed, is_claiming, is_reclaim, note_claim};
+pub(crate) use self::opens::replay::{is_abandoned_attempt, may_be_replay, note_replay_cache};
+use self::opens::{create_file, deletion, reclaim, rehearsal};
+pub(crate) use self::shares::negotiate::is_client_linux;
+use self::shares::{dead_mount, impersonation, other_mounts, tree_connect, without_module};
+use self::workarounds::persistent_locks;
+pub(crate) use self::workarounds::persistent_locks::locks_are_read;
+pub(crate) use self::workarounds::stale_leases::{lease_is_read, note_purged};
+pub(crate) use self::workarounds::{lock_view, previous_session};
 use crate::abi::smbd;
 use crate::abi::syslog::Problem;
 use crate::abi::version;

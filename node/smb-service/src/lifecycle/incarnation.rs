@@ -101,19 +101,15 @@ impl Incarnation {
                 let (share, client) = (share_of(share), connection.client_address());
                 return Ok(self.tree_connect(connect(tree_id), &share, client, is_home, is_smb1).await?);
             }
-            Request::EnterShare { tree_id, ref directory, device, follows_wide_links, bypasses_kernel } => {
-                let root =
-                    Root { follows_wide_links, ..root_of(process, directory, device, bypasses_kernel) };
-                return Ok(self.enter_share(connect(tree_id), &root).await?);
-            }
-            Request::EnterFile { .. } | Request::EnterUnprotected { .. } | Request::CheckMark { .. } => {
+            Request::EnterShare { .. }
+            | Request::LinuxIsHere { .. }
+            | Request::EnterFile { .. }
+            | Request::EnterUnprotected { .. }
+            | Request::CheckMark { .. } => {
                 return self.reply_about_gate(request, connection).await;
             }
             Request::Relaxed { tree_id } => {
                 return Ok(self.gate.tree_connects().note_relaxed(connect(tree_id), &self.opens.smbd));
-            }
-            Request::LinuxIsHere { client_guid } => {
-                self.linux_clients.insert(process, ClientGuid(client_guid))
             }
             Request::LeaveShare { tree_id } => self.gate.leave(&connect(tree_id)).await?,
             Request::Look { database: Database::OpenGlobal, ref key } => {
@@ -182,7 +178,7 @@ impl Incarnation {
         Ok(Reply::Proceed)
     }
 
-    /// Handles the requests about files that another share or another cluster may serve.
+    /// Handles the requests with which a client enters a share, or a file that another node may serve.
     async fn reply_about_gate(
         &self,
         request: &Request,
@@ -190,6 +186,15 @@ impl Incarnation {
     ) -> Result<Reply, Refused> {
         let process = connection.pid();
         Ok(match *request {
+            Request::EnterShare { tree_id, ref directory, device, follows_wide_links, bypasses_kernel } => {
+                let root =
+                    Root { follows_wide_links, ..root_of(process, directory, device, bypasses_kernel) };
+                self.enter_share(TreeConnect { process, tree_id }, &root).await?
+            }
+            Request::LinuxIsHere { client_guid } => {
+                self.linux_clients.insert(process, ClientGuid(client_guid));
+                Reply::Proceed
+            }
             Request::EnterFile { tree_id, file } => {
                 self.enter_file(TreeConnect { process, tree_id }, file_of(file)).await?
             }

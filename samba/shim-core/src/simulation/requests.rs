@@ -569,7 +569,7 @@ impl World {
         if command.has("failed") {
             response.told = Told::default();
         }
-        self.complete(command, command.request(kind, Some(handle).filter(|_| kind == Kind::Write)), response);
+        self.complete(command, command.request(kind, (kind == Kind::Write).then_some(handle)), response);
     }
 
     fn rename(&mut self, command @ Command { at, .. }: Command, handle: HandleId) {

@@ -8,9 +8,12 @@ use std::ffi::{CString, c_int};
 use shim_core::{Event, Operation, Verdict};
 use shim_protocol::Database;
 
-use super::changing::Changing;
-use super::requests::{self, Outcome};
-use super::{depot, driver, stamp, sticky_time, sync, tree_connect};
+use super::data::changing::Changing;
+use super::data::requests::{self, Outcome};
+use super::data::{depot, driver, stamp, sync};
+use super::internal;
+use super::shares::tree_connect;
+use super::workarounds::sticky_time;
 use crate::abi::kept::Scope;
 use crate::abi::smbd::{FileTimes, Flag, Fsp, Name, TIME_OMITTED};
 use crate::abi::status::Status;
@@ -106,7 +109,7 @@ fn change_entry(directory: Fsp, name: Name, to: Option<Fsp>, operation: impl FnO
     let stat = name.stat();
     let base = || {
         let path = [directory.name().path(), c"/", name.path()].map(|part| part.to_bytes()).concat();
-        sync::id_of(conn, &CString::new(path).ok()?)
+        internal::id_of(conn, &CString::new(path).ok()?)
     };
     let operation =
         || if name.stream().is_some() { depot::change_names(conn, base, operation) } else { operation() };
@@ -162,7 +165,7 @@ fn repeats_synced_time(fsp: Fsp, times: &FileTimes) -> bool {
 /// here because the new name does not go through a CREATE. Sets `errno` on a refusal.
 fn may_create(directory: Fsp, name: Name) -> bool {
     let entered = tree_connect::enter_for(directory.conn(), &[directory.name().path(), name.path()], true);
-    super::replay::before_new_name(directory.conn(), &[directory.name().path(), name.path()]);
+    super::opens::replay::before_new_name(directory.conn(), &[directory.name().path(), name.path()]);
     entered.inspect_err(|_| set_errno(libc::EACCES)).is_ok()
 }
 
@@ -177,7 +180,7 @@ unsafe extern "C" fn renameat(
     if !may_create(to_in, to) {
         return -1;
     }
-    super::deletion::before_open(from_in.conn());
+    super::opens::deletion::before_open(from_in.conn());
     if from.stat().mode & libc::S_IFMT == libc::S_IFDIR {
         driver::run(Event::DirectoryMovesTo(to.path()));
     }

@@ -9,11 +9,11 @@ use std::ffi::{CStr, c_char, c_int};
 
 use shim_core::{Event, Kind, Mode, Process, SmbRequest, Verdict};
 
-use super::demand::{self, Outcome};
-use super::{
-    create_file, driver, locks, negotiate, previous_session, reclaim, requests, sticky_time, storage_session,
-    tree_connect, without_module,
-};
+use super::data::{driver, locks, requests};
+use super::opens::{create_file, reclaim};
+use super::shares::demand::{self, Outcome};
+use super::shares::{negotiate, storage_session, tree_connect, without_module};
+use super::workarounds::{previous_session, sticky_time};
 use crate::abi::smbd::{self, Fsp, Stat};
 use crate::abi::status::{SUCCESS, Status};
 use crate::abi::tevent::{self, RawRequest, Request};

@@ -8,7 +8,7 @@
 //! shim makes the sender wait until the receiver's node has got the message, or until that node has left the
 //! cluster.
 //!
-//! The request to end a previous session is passed on to [`module::previous_session`].
+//! The request to end a previous session is passed on to [`module::workarounds::previous_session`].
 //!
 //! Samba sends all messages through `messaging_send`, which is in a separate library and can be interposed.
 //! Its signature has not changed since 4.2.

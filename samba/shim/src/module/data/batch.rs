@@ -48,14 +48,14 @@ thread_local! {
 }
 
 /// Blocks until all closed files are synced.
-pub(super) fn finish() {
+pub(crate) fn finish() {
     let running = background(|state| state.running.take());
     log_failure(background(|state| mem::take(&mut state.next)).sync());
     running.and_then(Task::wait).into_iter().for_each(log_failure);
 }
 
 /// Adds the file of `fsp` to the next background sync. Returns false if that is not possible.
-pub(super) fn add(plan: &shim_core::Plan, fsp: Fsp) -> bool {
+pub(crate) fn add(plan: &shim_core::Plan, fsp: Fsp) -> bool {
     let device = fsp.base().unwrap_or(fsp).name().stat().device;
     if background(|state| state.next.file_systems.contains_key(&device)) {
         return true;

@@ -10,11 +10,11 @@ use crate::abi::smbd::{Conn, Fsp};
 use crate::abi::tevent::Request;
 
 /// Samba cancels an asynchronous write by freeing its request, which drops this value.
-pub(super) struct Changing(ChangeId);
+pub(crate) struct Changing(ChangeId);
 
 impl Changing {
     /// Returns when the change may begin.
-    pub(super) fn begin(
+    pub(crate) fn begin(
         conn: Conn,
         file: FileId,
         handle: Option<Handle>,
@@ -34,17 +34,17 @@ impl Changing {
     }
 
     /// Notes that the change has added or removed a name in `directory`, or moved one `to` another.
-    pub(super) fn has_changed_entry(&self, directory: Fsp, to: Option<Fsp>) {
+    pub(crate) fn has_changed_entry(&self, directory: Fsp, to: Option<Fsp>) {
         driver::run(Event::EntryChanged { id: self.0, directory: path_of(directory), to: to.map(path_of) });
     }
 
     /// Returns when Samba may go on.
-    pub(super) fn end(self) {
+    pub(crate) fn end(self) {
         driver::run(Event::ChangeEnds(ManuallyDrop::new(self).0));
     }
 
     /// Ends an asynchronous write. The verdict says whether its `request` may be completed.
-    pub(super) fn end_write(self, request: Request) -> Option<Verdict> {
+    pub(crate) fn end_write(self, request: Request) -> Option<Verdict> {
         driver::run(Event::WriteEnds { id: ManuallyDrop::new(self).0, request: request.0 })
     }
 }
@@ -55,6 +55,6 @@ impl Drop for Changing {
     }
 }
 
-pub(super) fn path_of(fsp: Fsp) -> Path {
+pub(crate) fn path_of(fsp: Fsp) -> Path {
     Path { tree: fsp.conn().id(), name: fsp.name().path().into() }
 }

@@ -13,17 +13,19 @@ use std::path::{Path, PathBuf};
 
 use shim_core::{Event, SyncResult};
 
-use super::sync::{self, Plan};
-use super::{driver, tree_connect};
+use super::driver;
+use super::sync::Plan;
 use crate::abi::smbd::{Conn, FileId, Fsp, Name};
 use crate::abi::vfs::{self, Handle, OpenHow, Table, Word};
 use crate::abi::{errno, keeping_errno, real};
+use crate::module::internal;
+use crate::module::shares::tree_connect;
 
 /// The module that this one follows.
-pub(super) const STREAMS_DEPOT: &CStr = c"streams_depot";
+pub(crate) const STREAMS_DEPOT: &CStr = c"streams_depot";
 
 /// The name of this module.
-pub(super) const NAME: &CStr = c"holdfast_depot";
+pub(crate) const NAME: &CStr = c"holdfast_depot";
 
 /// A directory whose entries have changed.
 enum Directory {
@@ -43,7 +45,7 @@ real! {
 }
 
 /// The operations of this module. Returns `None` if Samba lacks one of them.
-pub(super) fn table() -> Option<Table> {
+pub(crate) fn table() -> Option<Table> {
     let mut table = Table::EMPTY;
     table.set("mkdirat", &[mkdirat as _])?;
     table.set("openat", &[openat as _])?;
@@ -54,7 +56,7 @@ pub(super) fn table() -> Option<Table> {
 
 /// Runs an operation that may create, rename or remove a named stream of the file `base`, and syncs the
 /// directories that it has changed. If one of them cannot be synced, the opens of the file become dirty.
-pub(super) fn change_names<R>(
+pub(crate) fn change_names<R>(
     conn: Conn,
     base: impl FnOnce() -> Option<FileId>,
     operation: impl FnOnce() -> R,
@@ -113,7 +115,7 @@ fn parent_of(directory: Fsp, name: Name) -> Option<Directory> {
     };
     let full = start.join(path(name.path()));
     let open = || fs::File::open(full.parent()?).ok();
-    open().or_else(|| sync::as_root(open)).map(Directory::Opened)
+    open().or_else(|| internal::as_root(open)).map(Directory::Opened)
 }
 
 unsafe extern "C" fn mkdirat(handle: Handle, directory: Fsp, name: Name, mode: Word) -> c_int {

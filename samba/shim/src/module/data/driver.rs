@@ -8,15 +8,17 @@ use shim_core::{
 };
 use shim_protocol::{Database, Record, Request};
 
-use super::tree_connect::{self, Protected};
 use super::view::Samba;
-use super::{batch, dead_mount, evictions, output, requests, stamp, sync, syncer};
+use super::{batch, evictions, output, requests, stamp, syncer};
 use crate::abi::kept::Scope;
 use crate::abi::smbd::{self, Conn, Fsp};
 use crate::abi::syslog::Problem;
 use crate::abi::tevent::{self, Events};
 use crate::abi::{databases, keeping_errno};
 use crate::connection::{self, Reporter, chain_locks, client, outbox};
+use crate::module::internal;
+use crate::module::shares::dead_mount;
+use crate::module::shares::tree_connect::{self, Protected};
 use crate::self_fence;
 
 thread_local! {
@@ -24,13 +26,13 @@ thread_local! {
     static PROCESS: ManuallyDrop<RefCell<Process<Samba>>> = ManuallyDrop::new(RefCell::new(Process::new(Samba)));
 }
 
-pub(super) fn start() {
+pub(crate) fn start() {
     let before_request = |request: &Request| drop(run(Event::Asks(request)));
     let _ = connection::REPORTER.set(Reporter { before_request, forked: || drop(run(Event::Forked)) });
 }
 
 /// Returns when the process has nothing left to do for the event. Keeps `errno`.
-pub(super) fn run(mut event: Event) -> Option<Verdict> {
+pub(crate) fn run(mut event: Event) -> Option<Verdict> {
     keeping_errno(|| {
         let mut verdict = None;
         loop {
@@ -50,17 +52,17 @@ pub(super) fn run(mut event: Event) -> Option<Verdict> {
 }
 
 /// Asks the process something. `query` must not call into Samba's VFS or databases.
-pub(super) fn query<R>(query: impl FnOnce(&Process<Samba>) -> R) -> R {
+pub(crate) fn query<R>(query: impl FnOnce(&Process<Samba>) -> R) -> R {
     PROCESS.with(|process| query(&process.borrow()))
 }
 
 /// See [`Process::has_effects`]. This may be called from any thread, and at any time.
-pub(super) fn has_effects() -> bool {
+pub(crate) fn has_effects() -> bool {
     PROCESS.with(|process| process.try_borrow().is_ok_and(|process| process.has_effects()))
 }
 
 /// Describes a handle for an event that makes it known. The process is told when Samba frees it.
-pub(super) fn introduce(fsp: Fsp) -> Handle {
+pub(crate) fn introduce(fsp: Fsp) -> Handle {
     struct Freed(HandleId);
     impl Drop for Freed {
         fn drop(&mut self) {
@@ -75,11 +77,11 @@ pub(super) fn introduce(fsp: Fsp) -> Handle {
 }
 
 /// The id of a handle that the process knows.
-pub(super) fn known(fsp: Fsp) -> Option<HandleId> {
+pub(crate) fn known(fsp: Fsp) -> Option<HandleId> {
     Fsp::id_at(fsp.address()).filter(|id| query(|process| process.file_of(*id)).is_some())
 }
 
-pub(super) fn mode_of(share: Option<Protected>) -> Mode {
+pub(crate) fn mode_of(share: Option<Protected>) -> Mode {
     match share {
         Some(Protected { is_persistent: true, .. }) => Mode::Persistent,
         Some(Protected { is_relaxed: false, .. }) => Mode::Strict,
@@ -87,18 +89,18 @@ pub(super) fn mode_of(share: Option<Protected>) -> Mode {
     }
 }
 
-pub(super) fn mode_in(conn: Conn) -> Mode {
+pub(crate) fn mode_in(conn: Conn) -> Mode {
     mode_of(tree_connect::protection(conn))
 }
 
 /// Reads the state of a file. `confirms` asks until when it counts as unchanged.
-pub(super) fn examine(fsp: Fsp, confirms: bool) -> Option<Seen> {
+pub(crate) fn examine(fsp: Fsp, confirms: bool) -> Option<Seen> {
     let (stamp, unchanged_until_ns) = evictions::confirm(confirms, || Some(stamp::of(fsp)?.stamp))?;
     Some(Seen { stamp, unchanged_until_ns })
 }
 
 /// Call this with the result of each sync before the process learns of it.
-pub(super) fn noted(result: SyncResult) -> SyncResult {
+pub(crate) fn noted(result: SyncResult) -> SyncResult {
     if let SyncResult::Failed(error) = result {
         dead_mount::hold_back(error);
         Problem::SyncFailed.log_once();
@@ -126,7 +128,7 @@ fn answer_to(call: Call) -> Answer {
             Fsp::of(handle, &scope).and_then(|fsp| examine(fsp, confirms)).map(Answer::Seen)
         }
         Call::Find(path) => {
-            Conn::of(path.tree, &scope).and_then(|conn| sync::id_of(conn, &path.name)).map(Answer::Found)
+            Conn::of(path.tree, &scope).and_then(|conn| internal::id_of(conn, &path.name)).map(Answer::Found)
         }
     };
     answer.unwrap_or(Answer::Failed)

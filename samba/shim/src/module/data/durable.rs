@@ -3,13 +3,13 @@
 use shim_core::{Event, Origin, Verdict};
 use shim_protocol::{FileStamp, FileState};
 
-use super::tree_connect::Protected;
 use super::{driver, evictions, files_at_rest};
 use crate::abi::smbd::Fsp;
+use crate::module::shares::tree_connect::Protected;
 
 /// Starts protecting an open that the cluster does not know yet. Returns the file state that the cluster
 /// records with it, or `None` if the file cannot be examined.
-pub(super) fn protect(fsp: Fsp, open: u32, share: Protected, has_created: bool) -> Option<FileState> {
+pub(crate) fn protect(fsp: Fsp, open: u32, share: Protected, has_created: bool) -> Option<FileState> {
     let origin = Origin::New {
         seen: driver::examine(fsp, evictions::concern(fsp))?,
         born_ns: fsp.birth_time_ns().unwrap_or(0),
@@ -25,7 +25,7 @@ pub(super) fn protect(fsp: Fsp, open: u32, share: Protected, has_created: bool) 
 }
 
 /// Like [`protect`], for a reclaimed open. The cluster has recorded the state `known`.
-pub(super) fn protect_reclaimed(
+pub(crate) fn protect_reclaimed(
     fsp: Fsp,
     open: u32,
     share: Protected,

@@ -25,12 +25,12 @@ use crate::self_fence;
 const MARGIN_NS: i64 = 250_000_000;
 
 /// Whether an eviction can change the times of the handle's file.
-pub(super) fn concern(fsp: Fsp) -> bool {
+pub(crate) fn concern(fsp: Fsp) -> bool {
     fsp.has(Flag::CanWrite) && self_fence::page().is_some_and(|page| page.storage().has_sessions)
 }
 
 /// Returns [`shim_protocol::FileState::unchanged_until_ns`] for a file that `read` finds with a stamp.
-pub(super) fn confirm(
+pub(crate) fn confirm(
     is_concerned: bool,
     read: impl FnOnce() -> Option<FileStamp>,
 ) -> Option<(FileStamp, i64)> {
@@ -42,13 +42,13 @@ pub(super) fn confirm(
 
 /// Notes the change time that a file had when it was opened. Our own change will hide a time in the future,
 /// until an eviction brings it back.
-pub(super) fn note_change_time(fsp: Fsp, change_time_ns: i64) {
+pub(crate) fn note_change_time(fsp: Fsp, change_time_ns: i64) {
     if change_time_ns > time_of_day_ns().saturating_add(MARGIN_NS) && fsp.may_be_on_cephfs() {
         unsynced().note(fsp.file_id(), Part::FutureTime);
     }
 }
 
 /// Whether an eviction may give the handle's file a time in the future.
-pub(super) fn may_bring_future_time(fsp: Fsp) -> bool {
+pub(crate) fn may_bring_future_time(fsp: Fsp) -> bool {
     unsynced().changes(fsp.file_id(), Part::FutureTime).is_some() && fsp.may_be_on_cephfs()
 }

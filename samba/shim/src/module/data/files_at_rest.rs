@@ -49,7 +49,7 @@ fn looks<R>(action: impl FnOnce(&mut Looks) -> R) -> R {
 }
 
 /// Schedules the next look. Call this for each new durable open.
-pub(super) fn look_later() {
+pub(crate) fn look_later() {
     looks(|looks| {
         looks.has_timer = looks.has_timer || Events::main().is_some_and(|it| it.after(INTERVAL, on_timer));
     });

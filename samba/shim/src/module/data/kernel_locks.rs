@@ -18,10 +18,10 @@ const KIND_AT: usize = 64;
 
 /// A byte-range lock of SMB.
 #[derive(Clone, Copy)]
-pub(super) struct Range {
-    pub(super) start: u64,
-    pub(super) len: u64,
-    pub(super) is_exclusive: bool,
+pub(crate) struct Range {
+    pub(crate) start: u64,
+    pub(crate) len: u64,
+    pub(crate) is_exclusive: bool,
 }
 
 thread_local! {
@@ -31,7 +31,7 @@ thread_local! {
 }
 
 /// The locks of `open`, as this process has last read or stored them.
-pub(super) fn ranges_of(fsp: Fsp, open: u32) -> Vec<Range> {
+pub(crate) fn ranges_of(fsp: Fsp, open: u32) -> Vec<Range> {
     let stored = databases::stored(Database::Brlock, &fsp.file_id().key()).ok().flatten();
     let Some((record, lock_len)) = stored.zip(self_fence::page().and_then(|page| page.lock_len())) else {
         return Vec::new();
@@ -50,7 +50,7 @@ pub(super) fn ranges_of(fsp: Fsp, open: u32) -> Vec<Range> {
 }
 
 /// Whether a handle could be reclaimed, and holds kernel locks. `None` if its share takes none.
-pub(super) fn are_held(fsp: Fsp, open: u32) -> Option<bool> {
+pub(crate) fn are_held(fsp: Fsp, open: u32) -> Option<bool> {
     // Locks break a lease that is shared, so only a handle with write caching can be reclaimed with them.
     let holds =
         fsp.conn().has_posix_locking().then(|| fsp.has_write_caching() && !ranges_of(fsp, open).is_empty());
@@ -61,7 +61,7 @@ pub(super) fn are_held(fsp: Fsp, open: u32) -> Option<bool> {
 }
 
 /// Lets a paused process notice that another one wants the locks of this handle.
-pub(super) fn watch(fsp: Fsp) {
+pub(crate) fn watch(fsp: Fsp) {
     struct Forgets(HandleId);
     impl Drop for Forgets {
         fn drop(&mut self) {

@@ -32,7 +32,7 @@ pub(crate) fn hold_back_locks(key: &[u8], version: &[u8], lock: &[u8], is_taken:
 /// # Safety
 ///
 /// The request exists, and its state is a `struct smbd_smb2_lock_state`.
-pub(super) unsafe fn report_before_response(request: RawRequest) {
+pub(crate) unsafe fn report_before_response(request: RawRequest) {
     struct Reports(HandleId);
     impl Drop for Reports {
         fn drop(&mut self) {

@@ -67,7 +67,7 @@ fn output<R>(action: impl FnOnce(&mut Output) -> R) -> R {
 
 /// Holds all later output for a response. Returns false if the sockets of the client are unknown, so that its
 /// output cannot be held.
-pub(super) fn raise_barrier(response: ResponseId, wait_for_syncs: fn()) -> bool {
+pub(crate) fn raise_barrier(response: ResponseId, wait_for_syncs: fn()) -> bool {
     let raise = |output: &mut Output| {
         output.wait_for_syncs = Some(wait_for_syncs);
         output.barriers.insert(output.raised, response);
@@ -76,7 +76,7 @@ pub(super) fn raise_barrier(response: ResponseId, wait_for_syncs: fn()) -> bool 
     client::has_channels().then(|| output(raise)).is_some()
 }
 
-pub(super) fn remove_barrier(response: ResponseId) {
+pub(crate) fn remove_barrier(response: ResponseId) {
     // Barriers mostly go in the order in which they came.
     output(|output| output.barriers.extract_if(.., |_, of| *of == response).next());
     send_released();
@@ -84,7 +84,7 @@ pub(super) fn remove_barrier(response: ResponseId) {
 
 /// Discards the held output and all later output, and resets the client's connections. Samba then disconnects
 /// the durable opens, and the client replays the requests that got no response.
-pub(super) fn discard() {
+pub(crate) fn discard() {
     output(|output| {
         output.has_failed = true;
         output.channels.drain(..).for_each(|channel| _ = end(channel.socket.as_raw_fd()));
@@ -138,7 +138,7 @@ fn end(socket: c_int) -> bool {
     false
 }
 
-pub(super) fn is_holding() -> bool {
+pub(crate) fn is_holding() -> bool {
     let holds =
         |output: &Output| output.has_failed || !output.barriers.is_empty() || !output.channels.is_empty();
     OUTPUT.with(|output| output.try_borrow().is_ok_and(|output| holds(&output)))
@@ -150,7 +150,7 @@ pub(super) fn is_holding() -> bool {
 /// # Safety
 ///
 /// `parts` points to `count` readable buffers.
-pub(super) unsafe fn hold(socket: c_int, parts: *const libc::iovec, count: usize) -> Option<isize> {
+pub(crate) unsafe fn hold(socket: c_int, parts: *const libc::iovec, count: usize) -> Option<isize> {
     if !is_holding() || count == 0 || !client::is_channel(socket) {
         return None;
     }

@@ -5,19 +5,19 @@ use std::ffi::{CStr, c_char};
 
 use shim_core::{Errno, Kind, SmbRequest};
 
-use super::tree_connect;
 use crate::abi::Opaque;
 use crate::abi::smbd::{self, Fsp};
 use crate::abi::status::SUCCESS;
 use crate::abi::tevent::{self, RawRequest, Request};
 use crate::abi::vfs::AioState;
+use crate::module::shares::tree_connect;
 
 /// The state of an asynchronous operation of the shim's module.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Outcome {
+pub(crate) struct Outcome {
     /// The return value of the operation, which is -1 after an error.
-    pub(super) result: isize,
-    pub(super) aio: AioState,
+    pub(crate) result: isize,
+    pub(crate) aio: AioState,
 }
 
 /// Why Samba may be working on a request.
@@ -34,7 +34,7 @@ thread_local! {
 }
 
 /// The request on which Samba certainly works. In most callbacks of its event loop, that is not known.
-pub(super) fn current() -> Option<Request> {
+pub(crate) fn current() -> Option<Request> {
     let request = match CURRENT.get()? {
         Current::Made(request) if request.has_callback() => return None,
         Current::Made(request) | Current::Resumed(request) => request,
@@ -47,13 +47,13 @@ pub(super) fn current() -> Option<Request> {
 /// # Safety
 ///
 /// `parent` is null or a talloc allocation.
-pub(super) unsafe fn of_operation(parent: Opaque) -> Option<Request> {
+pub(crate) unsafe fn of_operation(parent: Opaque) -> Option<Request> {
     // SAFETY: the caller upholds this function's safety contract.
     current()
         .or_else(|| unsafe { Request::above(parent) }.find(|request| Kind::of(request.type_name()).is_some()))
 }
 
-pub(super) fn describe(request: Request) -> Option<SmbRequest> {
+pub(crate) fn describe(request: Request) -> Option<SmbRequest> {
     let kind = Kind::of(request.type_name())?;
     // In all known versions, these states have their handle among the first members.
     let words = if matches!(kind, Kind::Read | Kind::Write | Kind::Ioctl) { 0..4 } else { 0..0 };
@@ -124,7 +124,7 @@ unsafe extern "C" fn __tevent_req_create(
 /// # Safety
 ///
 /// The state of `request` is an [`Outcome`].
-pub(super) unsafe fn edit_outcome(request: Request, edit: impl FnOnce(&mut Outcome)) {
+pub(crate) unsafe fn edit_outcome(request: Request, edit: impl FnOnce(&mut Outcome)) {
     // SAFETY: the caller upholds this function's safety contract.
     request.raw().and_then(|raw| unsafe { raw.state::<Outcome>().as_mut() }).map(edit);
 }
@@ -134,7 +134,7 @@ pub(super) unsafe fn edit_outcome(request: Request, edit: impl FnOnce(&mut Outco
 /// # Safety
 ///
 /// See [`Request::complete`].
-pub(super) unsafe fn resume(operation: Request, of: Option<Request>) {
+pub(crate) unsafe fn resume(operation: Request, of: Option<Request>) {
     let before = CURRENT.replace(of.map(Current::Resumed));
     // SAFETY: the caller upholds this function's safety contract.
     unsafe { operation.complete(SUCCESS) };
@@ -143,7 +143,7 @@ pub(super) unsafe fn resume(operation: Request, of: Option<Request>) {
 
 /// Completes a held request of SMB2, or an operation of the shim's module. Samba must not go on with it while
 /// it is in the middle of another.
-pub(super) fn complete_later(request: Request, error: Option<Errno>) {
+pub(crate) fn complete_later(request: Request, error: Option<Errno>) {
     let status = match error {
         Some(error) if request.is_of_shim() => {
             let failed = Outcome { result: -1, aio: AioState { error, duration_ns: 0 } };

@@ -4,11 +4,12 @@ use std::ffi::c_int;
 
 use shim_core::Event;
 
-use super::{driver, output, tree_connect};
+use super::{driver, output};
 use crate::abi::set_errno;
 use crate::abi::smbd::{self, Conn};
 use crate::abi::vfs::{self, Handle, Word};
 use crate::connection::client;
+use crate::module::shares::tree_connect;
 
 /// Call this before bytes are written to `socket`.
 fn before_output(socket: c_int) {
@@ -76,7 +77,7 @@ unsafe extern "C" fn lp__use_sendfile(share: c_int) -> bool {
 }
 
 /// The VFS operation `sendfile`. Its bytes would pass the held output, so it then makes Samba read them.
-pub(super) unsafe extern "C" fn sendfile(
+pub(crate) unsafe extern "C" fn sendfile(
     handle: Handle,
     socket: c_int,
     fsp: Word,

@@ -3,16 +3,16 @@
 use shim_core::Found;
 use shim_protocol::FileStamp;
 
-use super::dead_mount;
 use crate::abi::smbd::{Fsp, Stat};
 use crate::abi::{errno, vfs};
+use crate::module::shares::dead_mount;
 
-pub(super) fn nanoseconds(seconds: i64, nanoseconds: i64) -> i64 {
+pub(crate) fn nanoseconds(seconds: i64, nanoseconds: i64) -> i64 {
     seconds.saturating_mul(1_000_000_000).saturating_add(nanoseconds)
 }
 
 /// Reads the metadata of an open file through the modules of its share. Leaves out the birth time.
-pub(super) fn of(fsp: Fsp) -> Option<Found> {
+pub(crate) fn of(fsp: Fsp) -> Option<Found> {
     let mut stat = Stat::zeroed();
     // SAFETY: the file is open, and `stat` is writable.
     if unsafe { vfs::smb_vfs_call_fstat(fsp.conn().top().next(), fsp, &raw mut stat) } != 0 {
@@ -30,7 +30,7 @@ pub(super) fn of(fsp: Fsp) -> Option<Found> {
 }
 
 /// Like [`of`], with the birth time, for a file that another node may have changed.
-pub(super) fn on_storage(fsp: Fsp) -> Option<Found> {
+pub(crate) fn on_storage(fsp: Fsp) -> Option<Found> {
     fsp.refresh_attributes();
     Some(Found { born_ns: fsp.birth_time_ns().unwrap_or(0), ..of(fsp)? })
 }

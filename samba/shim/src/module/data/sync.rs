@@ -25,15 +25,15 @@ use shim_core::{CURRENT, Changes, Errno, HandleId, Part, Route, SyncResult, Tree
 use super::view::unsynced;
 use crate::abi::errno;
 use crate::abi::kept::Scope;
-use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Name, Stat};
-use crate::abi::status::{self, Status};
+use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Stat};
 use crate::abi::tevent::{Events, Frame, RawRequest};
-use crate::abi::vfs::{self, AioState, OpenHow};
+use crate::abi::vfs::{self, AioState};
+use crate::module::internal::{Opened, as_root, id_of, open};
 use crate::self_fence::without_signals;
 
 /// The files and directories that one sync covers.
 #[derive(Default)]
-pub(super) struct Plan<'a> {
+pub(crate) struct Plan<'a> {
     /// Samba's own handles that are to be synced.
     handles: Vec<Fsp<'a>>,
     /// Handles that were opened for this sync.
@@ -50,7 +50,7 @@ pub(super) struct Plan<'a> {
 
 impl<'a> Plan<'a> {
     /// Opens what the process wants synced.
-    pub(super) fn of(wanted: &shim_core::Plan, scope: &'a Scope) -> Self {
+    pub(crate) fn of(wanted: &shim_core::Plan, scope: &'a Scope) -> Self {
         let mut plan = Self::default();
         let handle = |id: &HandleId| Fsp::of(*id, scope);
         match &wanted.route {
@@ -118,7 +118,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Adds a directory, unless the plan has it.
-    pub(super) fn add_directory(&mut self, conn: Conn<'a>, path: &CStr) {
+    pub(crate) fn add_directory(&mut self, conn: Conn<'a>, path: &CStr) {
         if !self.directories.iter().any(|known| (known.0, &*known.1) == (conn, path)) {
             self.directories.push((conn, path.into()));
             let opened = self.opened.len();
@@ -132,7 +132,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Adds a file or directory that was opened without Samba.
-    pub(super) fn add_opened(&mut self, file: fs::File) {
+    pub(crate) fn add_opened(&mut self, file: fs::File) {
         self.reopened.push(file);
     }
 
@@ -187,7 +187,7 @@ impl<'a> Plan<'a> {
 
     /// Whether the plan uses no handle of Samba's but `fsp`, and so can be [started](Self::start) for a
     /// request of that handle.
-    pub(super) fn is_only_of(&self, fsp: Fsp) -> bool {
+    pub(crate) fn is_only_of(&self, fsp: Fsp) -> bool {
         self.handles == [fsp]
             && self.reopened.is_empty()
             && self.opened.iter().all(|opened| opened.fsp().conn() == fsp.conn())
@@ -195,7 +195,7 @@ impl<'a> Plan<'a> {
 
     /// Starts the sync through the share's modules. `done` is called from the event loop. If Samba cancels
     /// the sync, `done` is dropped instead. No handle of the plan may be closing.
-    pub(super) fn start(self, events: Events, done: impl FnOnce(SyncResult) + 'static) {
+    pub(crate) fn start(self, events: Events, done: impl FnOnce(SyncResult) + 'static) {
         // SAFETY: the request has no parent.
         let request = unsafe { RawRequest::new(ptr::null_mut(), 0_u8) };
         // Register the sync with each handle, so that a CLOSE of the handle waits for the sync.
@@ -205,7 +205,7 @@ impl<'a> Plan<'a> {
         }
         let all = Vec::from_iter(self.fsps().map(Fsp::id));
         let result = Cell::new(self.missing.map_or(SyncResult::Done, SyncResult::Failed));
-        let opened = self.opened.into_iter().map(|opened| ManuallyDrop::new(opened).0.id()).collect();
+        let opened = self.opened.into_iter().map(|opened| ManuallyDrop::new(opened).fsp().id()).collect();
         let job = Rc::new(Job { opened, changes: self.changes, request, result, done: Box::new(done) });
         let scope = Scope::new();
         for fsp in all.into_iter().filter_map(|id| Fsp::of(id, &scope)) {
@@ -225,12 +225,13 @@ impl<'a> Plan<'a> {
     }
 
     fn fsps(&self) -> impl Iterator<Item = Fsp<'_>> {
-        self.handles.iter().map(|fsp| -> Fsp<'_> { *fsp }).chain(self.opened.iter().map(Opened::fsp))
+        let handles: &[Fsp<'_>] = &self.handles;
+        handles.iter().copied().chain(self.opened.iter().map(Opened::fsp))
     }
 
     /// Duplicates the descriptors of the planned files, so that the sync can outlive Samba's handles. Returns
     /// the plan itself as `Err` if that fails, for example because a file has no kernel descriptor.
-    pub(super) fn duplicate(self) -> Result<Duplicates, Box<Self>> {
+    pub(crate) fn duplicate(self) -> Result<Duplicates, Box<Self>> {
         let files: Option<Vec<_>> = self.fsps().map(Fsp::duplicate).collect();
         let Some(mut files) = files.filter(|_| self.missing.is_none()) else { return Err(Box::new(self)) };
         files.extend(self.reopened);
@@ -238,7 +239,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Syncs, and blocks until that is done.
-    pub(super) fn run(self) -> SyncResult {
+    pub(crate) fn run(self) -> SyncResult {
         let mut descriptors = Vec::from_iter(self.reopened.iter().map(AsRawFd::as_raw_fd));
         let mut result = SyncResult::Done;
         for fsp in self.fsps() {
@@ -269,7 +270,7 @@ fn enter(conn: Conn) -> bool {
     unsafe { smbd::chdir_current_service(conn) }
 }
 
-pub(super) fn id_of_directory(directory: Fsp) -> FileId {
+pub(crate) fn id_of_directory(directory: Fsp) -> FileId {
     directory.conn().file_id(&directory.name().stat())
 }
 
@@ -303,7 +304,7 @@ fn reopen(fsp: Fsp) -> Option<fs::File> {
 }
 
 /// Whether a file has lost its last name, and that is not synced.
-pub(super) fn is_deleted(fsp: Fsp) -> bool {
+pub(crate) fn is_deleted(fsp: Fsp) -> bool {
     // We cannot test the handle's delete-on-close flag, because Samba has already cleared it.
     if unsynced().changes(fsp.file_id(), Part::Entry).is_none() {
         return false;
@@ -323,7 +324,7 @@ thread_local! {
 }
 
 /// Whether the fsync in progress was started by the shim itself, as opposed to a client's FLUSH.
-pub(super) fn is_own() -> bool {
+pub(crate) fn is_own() -> bool {
     IS_BLOCKING.get()
 }
 
@@ -383,7 +384,7 @@ fn fsync_together(descriptors: &[RawFd]) -> SyncResult {
 }
 
 /// Converts the return value of a sync call and its `errno` into a result.
-pub(super) fn result_of(returned: c_int, error: c_int) -> SyncResult {
+pub(crate) fn result_of(returned: c_int, error: c_int) -> SyncResult {
     match error {
         _ if returned == 0 => SyncResult::Done,
         // Some file systems cannot sync directories, because their directory changes are synchronous anyway.
@@ -394,29 +395,29 @@ pub(super) fn result_of(returned: c_int, error: c_int) -> SyncResult {
 }
 
 /// Whether the share has a VFS module that completes its I/O only in Samba's main event loop.
-pub(super) fn needs_main_loop(fsp: Fsp) -> bool {
+pub(crate) fn needs_main_loop(fsp: Fsp) -> bool {
     fsp.conn().has_module(c"io_uring")
 }
 
 /// A [`Plan`] that no longer depends on Samba's handles.
-pub(super) struct Duplicates {
+pub(crate) struct Duplicates {
     files: Vec<fs::File>,
     changes: Vec<Changes>,
 }
 
 impl Duplicates {
-    pub(super) fn join(mut self, other: Self) -> Self {
+    pub(crate) fn join(mut self, other: Self) -> Self {
         self.files.extend(other.files);
         self.changes.extend(other.changes);
         self
     }
 
-    pub(super) fn into_any_file(mut self) -> Option<fs::File> {
+    pub(crate) fn into_any_file(mut self) -> Option<fs::File> {
         self.files.pop()
     }
 
     /// Syncs all files, and blocks until that is done.
-    pub(super) fn sync(self) -> SyncResult {
+    pub(crate) fn sync(self) -> SyncResult {
         finish(self.changes, fsync_together(&Vec::from_iter(self.files.iter().map(AsRawFd::as_raw_fd))))
     }
 }
@@ -452,118 +453,10 @@ impl Job {
             // SAFETY: all fsync requests that are talloc children of this request have ended.
             unsafe { request.free() };
         }
-        opened.into_iter().for_each(|id| drop(Fsp::of(id, &Scope::new()).map(Opened)));
+        opened.into_iter().for_each(|id| {
+            // SAFETY: the job has taken the id from an `Opened` that it has not dropped.
+            drop(Fsp::of(id, &Scope::new()).map(|fsp| unsafe { Opened::again(fsp) }));
+        });
         done(finish(changes, result.get()));
-    }
-}
-
-pub(super) fn id_of(conn: Conn, path: &CStr) -> Option<FileId> {
-    let frame = Frame::new();
-    conn.find(&frame, path).ok().map(|(_, fsp)| fsp.file_id())
-}
-
-pub(super) fn as_root<T>(call: impl FnOnce() -> T) -> T {
-    // SAFETY: `become_root` and `unbecome_root` take no arguments, and are called as a pair.
-    unsafe {
-        smbd::become_root();
-        let result = call();
-        smbd::unbecome_root();
-        result
-    }
-}
-
-/// Opens `name` for a sync. Retries as root on EACCES, because a user may have write but no read access.
-pub(super) fn open<'a>(conn: Conn<'a>, directory: &CStr, name: &CStr) -> Result<Opened<'a>, c_int> {
-    let for_reading = || open_with(conn, directory, name, libc::O_RDONLY);
-    match for_reading() {
-        Err(libc::EACCES) => as_root(for_reading),
-        opened => opened,
-    }
-}
-
-/// Opens `name` in `directory` through the share's modules. `access` contains flags of open(2).
-pub(super) fn open_with<'a>(
-    conn: Conn<'a>,
-    directory: &CStr,
-    name: &CStr,
-    access: c_int,
-) -> Result<Opened<'a>, c_int> {
-    let frame = Frame::new();
-    let (directory_name, directory_fsp) = conn.find(&frame, directory).map_err(errno_of)?;
-    let (path, kind) = match name == CURRENT {
-        true => (Some(directory_name), libc::O_DIRECTORY),
-        false => {
-            let path = CString::new([directory.to_bytes(), b"/", name.to_bytes()].concat());
-            (Name::new(&frame, &path.unwrap_or_default()), libc::O_NOFOLLOW | libc::O_NONBLOCK)
-        }
-    };
-    let (path, name) = path.zip(Name::new(&frame, name)).ok_or(libc::ENOMEM)?;
-    open_at(conn, directory_fsp, name, path, access | kind)
-}
-
-/// Opens the working directory of the share's modules, which need not be inside the share.
-pub(super) fn open_working_directory(conn: Conn<'_>) -> Result<Opened<'_>, c_int> {
-    let frame = Frame::new();
-    let name = Name::new(&frame, CURRENT).ok_or(libc::ENOMEM)?;
-    open_at(conn, conn.working_directory(), name, name, libc::O_RDONLY | libc::O_DIRECTORY)
-}
-
-fn errno_of(status: Status) -> c_int {
-    match status {
-        status::OBJECT_NAME_NOT_FOUND | status::OBJECT_PATH_NOT_FOUND => libc::ENOENT,
-        status::ACCESS_DENIED => libc::EACCES,
-        status::TOO_MANY_OPENED_FILES => libc::EMFILE,
-        _ => libc::EIO,
-    }
-}
-
-/// Opens `name` relative to the directory `directory_fsp`. Samba records `path` as the new handle's file
-/// name.
-fn open_at<'a>(
-    conn: Conn<'a>,
-    directory_fsp: Fsp,
-    name: Name,
-    path: Name,
-    flags: c_int,
-) -> Result<Opened<'a>, c_int> {
-    let how = OpenHow { flags: flags | libc::O_CLOEXEC, mode: 0, resolve: 0 };
-    let mut fsp = None;
-    // SAFETY: all arguments are valid. The new handle is freed here unless it is returned.
-    unsafe {
-        status::checked(smbd::create_internal_fsp(conn, path, &mut fsp)).map_err(errno_of)?;
-        let fsp = fsp.ok_or(libc::ENOMEM)?;
-        let fd = vfs::smb_vfs_call_openat(conn.top().next(), Some(directory_fsp), name, fsp, &how);
-        if fd == -1 {
-            let error = errno();
-            smbd::file_free(ptr::null_mut(), fsp);
-            return Err(error);
-        }
-        smbd::fsp_set_fd(fsp, fd);
-        // Call fstat to fill in the handle's inode number. `kernel_descriptor` needs that number to
-        // distinguish a real kernel descriptor from a fake descriptor that a VFS module has returned. A
-        // directory needs no fstat, because its inode number was filled in when it was looked up.
-        if flags & libc::O_DIRECTORY == 0 {
-            vfs::smb_vfs_call_fstat(conn.top().next(), fsp, fsp.name().stat_at().cast_mut().cast());
-        }
-        Ok(Opened(fsp))
-    }
-}
-
-/// A handle that the shim has opened. Dropping it closes and frees the handle.
-pub(super) struct Opened<'a>(Fsp<'a>);
-
-impl Opened<'_> {
-    pub(super) fn fsp(&self) -> Fsp<'_> {
-        self.0
-    }
-}
-
-impl Drop for Opened<'_> {
-    fn drop(&mut self) {
-        // SAFETY: no other code has this handle.
-        unsafe {
-            smbd::fd_close(self.0);
-            smbd::file_free(ptr::null_mut(), self.0);
-        }
     }
 }

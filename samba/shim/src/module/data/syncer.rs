@@ -43,7 +43,7 @@ fn syncs<R>(action: impl FnOnce(&mut Syncs) -> R) -> R {
 
 /// Starts a sync. The event loop calls `on_wake` when it has ended. Returns its result if the process had to
 /// block for it.
-pub(super) fn start(
+pub(crate) fn start(
     wanted: &shim_core::Plan,
     through: Option<HandleId>,
     is_awaited: bool,
@@ -79,12 +79,12 @@ pub(super) fn start(
 
 /// Keeps the descriptors of a plan for the next sync of its file. If that is not possible, syncs at once, and
 /// returns the result.
-pub(super) fn reserve(wanted: &shim_core::Plan) -> Option<SyncResult> {
+pub(crate) fn reserve(wanted: &shim_core::Plan) -> Option<SyncResult> {
     let keep = |duplicates| syncs(|syncs| syncs.reserved.entry(wanted.file).or_default().push(duplicates));
     Plan::of(wanted, &Scope::new()).duplicate().map(keep).err().map(|plan| plan.run())
 }
 
-pub(super) fn forget(file: FileId) {
+pub(crate) fn forget(file: FileId) {
     syncs(|syncs| syncs.reserved.remove(&file));
 }
 
@@ -108,12 +108,12 @@ impl Drop for Ended {
     }
 }
 
-pub(super) fn reset_waker() {
+pub(crate) fn reset_waker() {
     syncs(|syncs| syncs.waker.get()).into_iter().for_each(Waker::reset);
 }
 
 /// Takes a sync that has ended: one of the `wanted` file, or of any.
-pub(super) fn take_ended(wanted: Option<FileId>) -> Option<(FileId, SyncResult)> {
+pub(crate) fn take_ended(wanted: Option<FileId>) -> Option<(FileId, SyncResult)> {
     syncs(|Syncs { running, .. }| {
         let mut of_file =
             running.iter().enumerate().filter(|(_, (file, _))| wanted.is_none_or(|wanted| wanted == *file));
@@ -126,7 +126,7 @@ pub(super) fn take_ended(wanted: Option<FileId>) -> Option<(FileId, SyncResult)>
 }
 
 /// Like [`take_ended`], but blocks until there is one. It cannot block for a sync through the modules.
-pub(super) fn wait_for_one(wanted: Option<FileId>) -> Option<(FileId, SyncResult)> {
+pub(crate) fn wait_for_one(wanted: Option<FileId>) -> Option<(FileId, SyncResult)> {
     take_ended(wanted).or_else(|| {
         let is_next = |(file, sync): &mut (FileId, Running)| {
             wanted.is_none_or(|wanted| wanted == *file) && matches!(sync, Running::Thread(_))

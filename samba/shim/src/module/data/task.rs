@@ -9,12 +9,12 @@ use crate::abi::tevent::Events;
 use crate::self_fence::without_signals;
 
 /// The result of work that may still be running. Dropping it does not stop the work.
-pub(super) struct Task<T>(mpsc::Receiver<T>);
+pub(crate) struct Task<T>(mpsc::Receiver<T>);
 
 impl<T: Send + 'static> Task<T> {
     /// Runs `work` in a new thread, and then `then` with the result already available. If no thread can be
     /// created, both run in the calling thread.
-    pub(super) fn start(
+    pub(crate) fn start(
         name: &str,
         work: impl FnOnce() -> T + Send + 'static,
         then: impl FnOnce() + Send + 'static,
@@ -33,24 +33,24 @@ impl<T: Send + 'static> Task<T> {
     }
 
     /// Takes the result, if the work has ended.
-    pub(super) fn result(&self) -> Option<T> {
+    pub(crate) fn result(&self) -> Option<T> {
         self.0.try_recv().ok()
     }
 
     /// Waits for the result. Returns `None` if it has been taken, or the work has panicked.
-    pub(super) fn wait(self) -> Option<T> {
+    pub(crate) fn wait(self) -> Option<T> {
         self.0.recv().ok()
     }
 }
 
 /// An eventfd with which any thread can make the event loop call a function. It is never closed.
 #[derive(Clone, Copy)]
-pub(super) struct Waker(RawFd);
+pub(crate) struct Waker(RawFd);
 
 impl Waker {
     /// Returns the waker in `slot`, after making one for `action` if there is none. `action` must call
     /// [`Self::reset`]. Returns `None` if the process lacks descriptors or memory.
-    pub(super) fn in_slot(slot: &Cell<Option<Self>>, action: fn()) -> Option<Self> {
+    pub(crate) fn in_slot(slot: &Cell<Option<Self>>, action: fn()) -> Option<Self> {
         if slot.get().is_none() {
             let events = Events::main()?;
             // SAFETY: the call takes no pointers.
@@ -61,13 +61,13 @@ impl Waker {
         slot.get()
     }
 
-    pub(super) fn wake(self) {
+    pub(crate) fn wake(self) {
         // SAFETY: the call takes no pointers.
         unsafe { libc::eventfd_write(self.0, 1) };
     }
 
     /// Forgets the calls of [`Self::wake`] so far.
-    pub(super) fn reset(self) {
+    pub(crate) fn reset(self) {
         // SAFETY: the counter is writable.
         unsafe { libc::eventfd_read(self.0, &mut 0) };
     }

@@ -24,7 +24,7 @@ const DELETE: u32 = 0x1_0000;
 static SHARED: OnceLock<&[AtomicU64]> = OnceLock::new();
 
 /// Creates the table of unsynced files. Call this before the first fork.
-pub(super) fn start() {
+pub(crate) fn start() {
     let access = libc::PROT_READ | libc::PROT_WRITE;
     let flags = libc::MAP_SHARED | libc::MAP_ANONYMOUS;
     // SAFETY: the mapping is new, filled with zeros, and never unmapped.
@@ -36,11 +36,11 @@ pub(super) fn start() {
     }
 }
 
-pub(super) fn unsynced() -> Unsynced {
+pub(crate) fn unsynced() -> Unsynced {
     Unsynced::new(SHARED.get().copied().unwrap_or_default(), now_ns)
 }
 
-pub(super) struct Samba;
+pub(crate) struct Samba;
 
 impl View for Samba {
     fn now_ns(&self) -> u64 {

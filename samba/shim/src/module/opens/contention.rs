@@ -3,18 +3,18 @@
 
 use shim_protocol::{Reply, Request, TdbError};
 
-use super::driver;
-use super::wanted::Wanted;
 use crate::abi::smbd::{self, FileId};
 use crate::abi::status::{self, Status};
 use crate::abi::tevent::Frame;
+use crate::module::data::driver;
+use crate::module::shares::wanted::Wanted;
 use crate::{connection, self_fence};
 
 /// Lets the sidecar end the disconnected delete-on-close opens that conflict with a CREATE, and waits until
 /// the file is deleted. Samba would purge these opens too, but would then open the file. Returns whether the
 /// file is gone. Fails if such an open stays and has marked the file for deletion, or if an orphan reserves
 /// the file.
-pub(super) fn settle(wanted: &Wanted) -> Result<bool, Status> {
+pub(crate) fn settle(wanted: &Wanted) -> Result<bool, Status> {
     let Wanted { conn, name, .. } = *wanted;
     let file = wanted.file().filter(|file| name.stream().is_none() && may_be_contended(*file));
     let (Some(file), Some(directory), Some(fsp)) = (file, wanted.directory, name.handle()) else {

@@ -16,19 +16,20 @@ use std::ffi::{CStr, c_int};
 use shim_core::{Event, HandleId, Mode, Opening};
 use shim_protocol::{FileState, Intent};
 
-use super::changing::path_of;
 use super::own_opens::own_opens;
-use super::wanted::{OPEN, Wanted};
-use super::{
-    batch, contention, deletion, depot, driver, durable, evictions, groups, reclaim, replay, requests,
-    stale_leases, stamp, sticky_time, sync, tree_connect,
-};
+use super::{contention, deletion, reclaim, replay};
 use crate::abi::cookie::DurableFlag;
 use crate::abi::kept::Scope;
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Name};
 use crate::abi::status::{SUCCESS, Status, UNEXPECTED_IO_ERROR};
 use crate::abi::vfs::{self, Handle, OpenHow, Word};
 use crate::abi::{Opaque, errno, set_errno};
+use crate::module::data::changing::path_of;
+use crate::module::data::{batch, depot, driver, durable, evictions, requests, stamp, sync};
+use crate::module::internal;
+use crate::module::shares::wanted::{OPEN, Wanted};
+use crate::module::shares::{groups, tree_connect};
+use crate::module::workarounds::{stale_leases, sticky_time};
 use crate::{connection, self_fence};
 
 /// FILE_OPENED and FILE_CREATED, two values of CreateAction (MS-SMB2 2.2.14).
@@ -98,7 +99,7 @@ fn edit<R>(edit: impl FnOnce(&mut Create) -> R) -> R {
 
 /// Called at the start of a CREATE to record which tree connect the request uses. A VFS operation would be
 /// too late for this, because in a reclaim Samba stores the open's record before it calls the VFS.
-pub(super) fn begin_create(conn: Option<Conn>) {
+pub(crate) fn begin_create(conn: Option<Conn>) {
     if let Some(conn) = conn
         && !reclaim::is_reclaim()
     {
@@ -152,11 +153,11 @@ pub(crate) fn is_in_progress() -> bool {
 }
 
 /// Notes the end of a CREATE.
-pub(super) fn end_create() {
+pub(crate) fn end_create() {
     replay::end_announcement(edit(|create| create.pending.take()).is_some());
 }
 
-pub(super) unsafe extern "C" fn create_file(
+pub(crate) unsafe extern "C" fn create_file(
     handle: Handle,
     request: Opaque,
     directory: Option<Fsp>,
@@ -276,7 +277,7 @@ fn before_open(handle: Handle, wanted: &Wanted, is_requested: bool) -> Result<bo
     }
     let is_strict = tree_connect::protection(conn).is_some_and(|share| !share.is_relaxed);
     if is_strict && wanted.may_create() && wanted.file().is_none() {
-        let directory = sync::id_of(conn, &shim_core::split(name.path()).0);
+        let directory = internal::id_of(conn, &shim_core::split(name.path()).0);
         directory.map(Event::NamesChange).and_then(driver::run);
     }
     // A replay comes first, because the open of its first attempt must not count as a conflict.
@@ -339,7 +340,7 @@ fn report_not_granted(fsp: Fsp) {
 /// The VFS `openat` operation. When a client opens a file for writing or truncation, this cancels any
 /// deletion of the file that a dead process has left pending. That must happen now: Samba next purges the
 /// file's orphaned opens, and closing them would trigger the deletion. A stream has no `directory`.
-pub(super) unsafe extern "C" fn openat(
+pub(crate) unsafe extern "C" fn openat(
     handle: Handle,
     directory: Option<Fsp>,
     name: Name,
@@ -373,7 +374,7 @@ pub(super) unsafe extern "C" fn openat(
 
 /// The VFS operation that Samba calls when it makes an open durable. We start protecting the open here. If
 /// this call fails, Samba grants the open without durability.
-pub(super) unsafe extern "C" fn durable_cookie(
+pub(crate) unsafe extern "C" fn durable_cookie(
     handle: Handle,
     fsp: Fsp,
     parent: Word,
@@ -421,7 +422,7 @@ pub(super) unsafe extern "C" fn durable_cookie(
 
 /// The VFS operation that Samba calls for a durable open whose client has lost its connection. Samba closes
 /// the file within this call, and then stores the open as disconnected.
-pub(super) unsafe extern "C" fn durable_disconnect(
+pub(crate) unsafe extern "C" fn durable_disconnect(
     handle: Handle,
     fsp: Fsp,
     cookie: Word,
@@ -444,7 +445,7 @@ pub(super) unsafe extern "C" fn durable_disconnect(
         Some(id) => {
             let flags = [Flag::InitialDeleteOnClose, Flag::DeleteOnClose].map(|flag| (flag, fsp.has(flag)));
             flags.into_iter().for_each(|(flag, _)| fsp.set(flag, false));
-            let status = super::lock_view::with_own_locks(id, true, disconnect);
+            let status = crate::module::workarounds::lock_view::with_own_locks(id, true, disconnect);
             flags.into_iter().for_each(|(flag, was_set)| fsp.set(flag, was_set));
             status
         }
@@ -461,7 +462,7 @@ fn protected_id(fsp: Fsp) -> Option<u32> {
     self_fence::page()?.may_track_id(id).then_some(id)
 }
 
-pub(super) unsafe extern "C" fn close(handle: Handle, fsp: Fsp) -> c_int {
+pub(crate) unsafe extern "C" fn close(handle: Handle, fsp: Fsp) -> c_int {
     if let Some(id) = driver::known(fsp) {
         let is_deleted = driver::query(|process| process.open_of(id)).is_some() && sync::is_deleted(fsp);
         let is_protected = tree_connect::protection(fsp.conn()).is_some();
@@ -472,7 +473,7 @@ pub(super) unsafe extern "C" fn close(handle: Handle, fsp: Fsp) -> c_int {
 }
 
 /// The VFS operation that ends a tree connect.
-pub(super) unsafe extern "C" fn disconnect(handle: Handle) {
+pub(crate) unsafe extern "C" fn disconnect(handle: Handle) {
     handle.conn().map(|conn| Event::TreeDisconnects(conn.id())).and_then(driver::run);
     batch::finish();
     // SAFETY: the caller's arguments are passed through.

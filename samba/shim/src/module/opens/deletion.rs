@@ -21,13 +21,16 @@ use shim_core::Comparison;
 use shim_protocol::paths::{ConfiguredPath, OUTSIDE_SHARE, RelativePath, ShareRoot};
 use shim_protocol::{ANY_FILE, Deleted, Deletion, Refusal, Reply, Request};
 
-use super::impersonation::{as_user, connect, session_of, share_named};
-use super::mark::{self, Occasion};
-use super::{examination, stamp, sync, tree_connect};
+use super::examination;
 use crate::abi::smbd::{self, Close, Conn, FileId, Fsp, Name};
 use crate::abi::status::{self, Status, checked};
 use crate::abi::tevent::{Events, Frame};
 use crate::abi::vfs::{self, Handle};
+use crate::module::data::stamp;
+use crate::module::internal;
+use crate::module::shares::impersonation::{as_user, connect, session_of, share_named};
+use crate::module::shares::mark::{self, Occasion};
+use crate::module::shares::tree_connect;
 use crate::self_fence::instance;
 use crate::{connection, self_fence};
 
@@ -41,15 +44,15 @@ const PROCESS_NAME: &CStr = c"smbd-deleter";
 /// The arguments of the CREATE with which a deleter opens the file to be deleted (MS-SMB2 2.2.13).
 mod create {
     /// DELETE.
-    pub(super) const ACCESS: u32 = 0x1_0000;
+    pub(crate) const ACCESS: u32 = 0x1_0000;
     /// FILE_SHARE_READ and FILE_SHARE_DELETE.
-    pub(super) const SHARE_ACCESS: u32 = 0x1 | 0x4;
+    pub(crate) const SHARE_ACCESS: u32 = 0x1 | 0x4;
     /// FILE_OPEN.
-    pub(super) const DISPOSITION: u32 = 1;
+    pub(crate) const DISPOSITION: u32 = 1;
     /// FILE_NON_DIRECTORY_FILE.
-    pub(super) const NON_DIRECTORY: u32 = 0x40;
+    pub(crate) const NON_DIRECTORY: u32 = 0x40;
     /// FILE_DELETE_ON_CLOSE.
-    pub(super) const DELETE_ON_CLOSE: u32 = 0x1000;
+    pub(crate) const DELETE_ON_CLOSE: u32 = 0x1000;
 }
 
 thread_local! {
@@ -61,7 +64,7 @@ thread_local! {
 /// rename in a tree connect waits. Without the wait, a reconnecting client could see a file that it has
 /// deleted, or could rename another file to a name that is about to be unlinked. Call this before Samba looks
 /// up the path.
-pub(super) fn before_open(conn: Conn) {
+pub(crate) fn before_open(conn: Conn) {
     if let Some(share) = tree_connect::note_open(conn)
         && self_fence::page().is_some_and(|page| page.may_delete_file(&ANY_FILE))
     {
@@ -72,7 +75,7 @@ pub(super) fn before_open(conn: Conn) {
 /// Asks the sidecar whether a client may open the file `name`, if a deletion of that file may be due. If
 /// `may_write` is true, the sidecar cancels the deletion. So pass true only after Samba has checked the
 /// access that the client has asked for.
-pub(super) fn check_open(conn: Conn, name: Name, may_write: bool) -> Result<(), Status> {
+pub(crate) fn check_open(conn: Conn, name: Name, may_write: bool) -> Result<(), Status> {
     let stat = name.stat();
     let existing = (stat.nlink != 0).then(|| conn.file_id(&stat).key());
     let Some(file) =
@@ -88,7 +91,7 @@ pub(super) fn check_open(conn: Conn, name: Name, may_write: bool) -> Result<(), 
 
 /// Like [`check_open`], when Samba is about to open a handle for writing. Also fails if the file has been
 /// deleted since Samba looked it up. Samba would open it through `/proc`, and lose the client's data.
-pub(super) fn check_write(fsp: Fsp) -> Result<(), Status> {
+pub(crate) fn check_write(fsp: Fsp) -> Result<(), Status> {
     check_open(fsp.conn(), fsp.base().unwrap_or(fsp).name(), true)?;
     match fsp.kernel_stat() {
         Some(stat) if stat.st_nlink == 0 => Err(status::DELETE_PENDING),
@@ -97,7 +100,7 @@ pub(super) fn check_write(fsp: Fsp) -> Result<(), Status> {
 }
 
 /// Schedules the main process's next check for whether the sidecar wants a deleter.
-pub(super) fn start() {
+pub(crate) fn start() {
     if let Some(events) = Events::main() {
         events.after(POLL_INTERVAL, poll);
     }
@@ -254,7 +257,7 @@ fn delete(conn: Conn, path: &RelativePath, deletion: &Deletion) -> Result<Delete
     }
     // Sync the parent directory before the deletion is reported as done. We sync the descriptor directly,
     // because a sync through the VFS needs a thread pool, which a connection without a client lacks.
-    if let Ok(directory) = sync::open(conn, &shim_core::split(path).0, shim_core::CURRENT) {
+    if let Ok(directory) = internal::open(conn, &shim_core::split(path).0, shim_core::CURRENT) {
         let _ = directory.fsp().duplicate().map(|directory| directory.sync_all());
     }
     Ok(result)
@@ -265,7 +268,7 @@ fn open<'a>(conn: Conn<'a>, name: Name, options: u32) -> Result<Fsp<'a>, Status>
 }
 
 /// Opens a file internally, and fails if anybody else has access to its data.
-pub(super) fn open_exclusively<'a>(module: Handle<'a>, name: Name) -> Result<Fsp<'a>, Status> {
+pub(crate) fn open_exclusively<'a>(module: Handle<'a>, name: Name) -> Result<Fsp<'a>, Status> {
     open_with(module, name, (create::ACCESS, 0), 0)
 }
 
@@ -304,7 +307,7 @@ fn open_with<'a>(
     fsp.ok_or(status::INTERNAL_ERROR)
 }
 
-pub(super) fn close(fsp: Fsp) -> Result<(), Status> {
+pub(crate) fn close(fsp: Fsp) -> Result<(), Status> {
     // SAFETY: the handle is a result of `open_with`, and is not used again.
     checked(unsafe { smbd::close_file_free(ptr::null_mut(), &mut Some(fsp), Close::Normal) })
 }

@@ -25,7 +25,7 @@ thread_local! {
 }
 
 /// Call this when Samba has reopened the handle. It is too late for a refusal, so a failure ends the process.
-pub(super) fn distrust(fsp: Fsp, open: u32) {
+pub(crate) fn distrust(fsp: Fsp, open: u32) {
     let is_recorded = connection::ask(&Request::InDoubt { open }) == Some(Reply::Proceed);
     fsp.set(Flag::InitialDeleteOnClose, false);
     // SAFETY: the file is open, and Samba holds no share-mode lock after a reconnect. Clearing the mark for

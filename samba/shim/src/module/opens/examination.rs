@@ -7,14 +7,15 @@
 use shim_protocol::paths::RelativePath;
 use shim_protocol::{Examination, FileStamp, NamedFile};
 
-use super::impersonation::{as_user, c_string, connect_unchecked, session_of, share_named};
-use super::{reclaim, tree_connect};
+use super::reclaim;
 use crate::abi::Opaque;
 use crate::abi::smbd::{self, Conn, FileId};
 use crate::abi::tevent::Frame;
+use crate::module::shares::impersonation::{as_user, c_string, connect_unchecked, session_of, share_named};
+use crate::module::shares::tree_connect;
 
 /// Returns the list of [`shim_protocol::Request::Examined`]. The connection lasts until `frame` is dropped.
-pub(super) fn examine(frame: &Frame, job: &Examination) -> Vec<Option<FileStamp>> {
+pub(crate) fn examine(frame: &Frame, job: &Examination) -> Vec<Option<FileStamp>> {
     let session = session_of(frame, &job.owner, job.groups.as_deref(), job.uid).ok();
     let Some(((session, _), share)) = session.zip(share_named(frame, &job.share)) else {
         return vec![None; job.files.len()];

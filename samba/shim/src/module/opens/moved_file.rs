@@ -11,18 +11,18 @@ use std::ffi::{CStr, CString, OsStr};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use super::sync;
 use crate::abi::libtdb::{self, Data};
 use crate::abi::smbd::{self, Conn, Fsp};
 use crate::abi::tevent::Frame;
 use crate::abi::vfs;
+use crate::module::internal;
 
 /// The maximum number of directory entries that one search reads. On a local disk, this keeps the client
 /// waiting for tens of milliseconds.
 const NAMES_MAX: usize = 10_000;
 
 /// A directory entry.
-pub(super) struct Entry {
+pub(crate) struct Entry {
     name: PathBuf,
     inode: u64,
     /// True for a folder, and also if the file system does not report the type.
@@ -30,7 +30,7 @@ pub(super) struct Entry {
 }
 
 /// Searches the share for the current path of an inode whose last known path is `known_as`.
-pub(super) fn new_name_of(conn: Conn, inode: u64, known_as: &CStr) -> Option<CString> {
+pub(crate) fn new_name_of(conn: Conn, inode: u64, known_as: &CStr) -> Option<CString> {
     let first = Path::new(OsStr::from_bytes(known_as.to_bytes())).parent().unwrap_or(Path::new(""));
     let found = find(|folder| entries(conn, folder, NAMES_MAX).unwrap_or_default(), inode, first)?;
     CString::new(found.into_os_string().into_vec()).ok()
@@ -41,7 +41,7 @@ pub(super) fn new_name_of(conn: Conn, inode: u64, known_as: &CStr) -> Option<CSt
 ///
 /// Samba finds an open's entry and its mark for deletion by the hash of the handle's name. An entry with the
 /// former name would miss every later rename and mark, and so would the open's replicated image.
-pub(super) fn complete_rename(fsp: Fsp, former: &CStr) -> bool {
+pub(crate) fn complete_rename(fsp: Fsp, former: &CStr) -> bool {
     let frame = Frame::new();
     let (file, root, name) = (fsp.file_id(), fsp.conn().directory(), fsp.name());
     let [old, new] = [former, name.path()].map(|path| name_hash(root, path));
@@ -62,10 +62,10 @@ fn name_hash(root: &CStr, path: &CStr) -> u32 {
 }
 
 /// Lists at most `count` entries of a folder. Returns the `errno` if the folder cannot be opened.
-pub(super) fn entries(conn: Conn, folder: &Path, count: usize) -> Result<Vec<Entry>, libc::c_int> {
+pub(crate) fn entries(conn: Conn, folder: &Path, count: usize) -> Result<Vec<Entry>, libc::c_int> {
     let folder = CString::new(folder.as_os_str().as_bytes()).map_err(|_| libc::EINVAL)?;
     let open = |flags| {
-        sync::open_with(
+        internal::open_with(
             conn,
             if folder.is_empty() { shim_core::CURRENT } else { &folder },
             shim_core::CURRENT,

@@ -24,11 +24,11 @@ pub(crate) struct OwnOpens {
     next: BTreeMap<u32, Intent>,
     /// The open whose record was stored last. This is the only way for the VFS module to learn the id of an
     /// open.
-    pub(super) last: u32,
+    pub(crate) last: u32,
     /// Whether Samba's next write of an open's record will mark that open as disconnected. This is a flag
     /// instead of an entry in `next`, because Samba does not tell the VFS module the id of the open that it
     /// disconnects.
-    pub(super) disconnects: bool,
+    pub(crate) disconnects: bool,
 }
 
 /// Runs `action` on the opens of this process. `action` must not call Samba, which could borrow them again.
@@ -43,7 +43,7 @@ pub(crate) fn own_opens<R>(action: impl FnOnce(&mut OwnOpens) -> R) -> R {
 impl OwnOpens {
     /// Notes that this process owns `open`. When Samba next writes the open's record, the sidecar is given
     /// `intent` as the purpose of that write.
-    pub(super) fn expect(&mut self, open: u32, intent: Intent) {
+    pub(crate) fn expect(&mut self, open: u32, intent: Intent) {
         self.next.insert(open, intent);
     }
 
@@ -68,7 +68,7 @@ impl OwnOpens {
 
     /// Whether Samba has reopened the file for a reclaim of `open`, but has not yet written the record that
     /// completes the reclaim.
-    pub(super) fn is_being_granted(&self, open: u32) -> bool {
+    pub(crate) fn is_being_granted(&self, open: u32) -> bool {
         self.next.get(&open) == Some(&Intent::Grant)
     }
 

@@ -24,8 +24,7 @@ use shim_core::{Comparison, Found, HandleId, TreeId};
 use shim_protocol::{FileState, Intent, Refusal, Request, time_of_day_ns};
 
 use super::own_opens::own_opens;
-use super::tree_connect::Protected;
-use super::{doubt, durable, evictions, moved_file, relock, stamp, sticky_time, tree_connect};
+use super::{doubt, moved_file, relock};
 use crate::abi::cookie::{self, Cookie, NDR_INVALID};
 use crate::abi::kept::Scope;
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp};
@@ -33,6 +32,10 @@ use crate::abi::status::{INVALID_PARAMETER, OBJECT_NAME_NOT_FOUND, SUCCESS, Stat
 use crate::abi::tevent::Frame;
 use crate::abi::vfs::{self, Handle, Word};
 use crate::abi::{Opaque, keeping_errno};
+use crate::module::data::{durable, evictions, stamp};
+use crate::module::shares::tree_connect;
+use crate::module::shares::tree_connect::Protected;
+use crate::module::workarounds::sticky_time;
 use crate::{connection, self_fence};
 
 /// FILE_ATTRIBUTE_SPARSE_FILE (MS-FSCC 2.6).
@@ -98,14 +101,14 @@ thread_local! {
 }
 
 /// Notes the start of a CREATE request. `reclaimed` is the id of the open that the client wants back, if any.
-pub(super) fn begin_create(reclaimed: Option<u32>) {
+pub(crate) fn begin_create(reclaimed: Option<u32>) {
     PHASE.set(reclaimed.map_or(Phase::MayBeReplay, |open| Phase::Requested { open }));
 }
 
 /// Records that Samba is making a new open, which shows that the current CREATE is not a replay. Samba may
 /// make several opens for one CREATE. This returns true only for the first, which is the open that the client
 /// asked for.
-pub(super) fn rule_out_replay() -> bool {
+pub(crate) fn rule_out_replay() -> bool {
     let is_first = matches!(PHASE.get(), Phase::MayBeReplay);
     if is_first {
         PHASE.set(Phase::None);
@@ -116,7 +119,7 @@ pub(super) fn rule_out_replay() -> bool {
 /// Notes the end of a CREATE request. If the request was a reclaim, and Samba refused it before claiming the
 /// open, this function reports the refusal to the sidecar. Otherwise the sidecar would never learn that the
 /// client has lost a handle.
-pub(super) fn end_create(status: Status) {
+pub(crate) fn end_create(status: Status) {
     if let Phase::Requested { open } = PHASE.replace(Phase::None)
         && status == OBJECT_NAME_NOT_FOUND
         && tree_connect::any()
@@ -126,12 +129,12 @@ pub(super) fn end_create(status: Status) {
 }
 
 /// Whether [`end_create`] has anything to do.
-pub(super) fn is_pending() -> bool {
+pub(crate) fn is_pending() -> bool {
     !matches!(PHASE.get(), Phase::None)
 }
 
 /// Whether the current CREATE asks for a new open, and Samba has not begun to make it.
-pub(super) fn may_be_replay() -> bool {
+pub(crate) fn may_be_replay() -> bool {
     matches!(PHASE.get(), Phase::MayBeReplay)
 }
 
@@ -173,7 +176,7 @@ unsafe extern "C" fn lp_posix_locking(share: *const c_int) -> bool {
 /// Wraps Samba's VFS operation `durable_reconnect`. The arguments `a4` to `a9` are passed on unchanged. In
 /// Samba they are `old_cookie` (two machine words), `lease` (only since 4.25), `mem_ctx`, `fsp` and
 /// `new_cookie`.
-pub(super) unsafe extern "C" fn durable_reconnect(
+pub(crate) unsafe extern "C" fn durable_reconnect(
     handle: Handle,
     request: Word,
     open: Opaque,
@@ -231,7 +234,7 @@ pub(super) unsafe extern "C" fn durable_reconnect(
     };
     PHASE.set(Phase::Opening(begun));
     let status = if claimed.known.is_some() {
-        super::lock_view::with_own_locks(id, false, reconnect)
+        crate::module::workarounds::lock_view::with_own_locks(id, false, reconnect)
     } else {
         reconnect()
     };
@@ -344,7 +347,7 @@ impl Reclaim {
 
 /// Finds the file that a durable handle refers to, and compares the file with `known`, the state that the
 /// cluster has recorded. Returns the file's new path if the file was renamed.
-pub(super) fn locate(
+pub(crate) fn locate(
     conn: Conn,
     root: &CStr,
     path: &CStr,
@@ -356,7 +359,7 @@ pub(super) fn locate(
 }
 
 /// Finds the file that a durable handle refers to. Returns its state, and its new path if it was renamed.
-pub(super) fn find(
+pub(crate) fn find(
     conn: Conn,
     root: &CStr,
     path: &CStr,
@@ -409,7 +412,7 @@ unsafe extern "C" fn ndr_pull_vfs_default_durable_cookie(ndr: Opaque, flags: c_i
 
 /// If `fsp` is the handle being reclaimed, copies the file's current metadata into the durable cookie, so
 /// that Samba's comparison of the two succeeds. Returns whether the cookie was updated.
-pub(super) fn update_cookie(fsp: Fsp) -> bool {
+pub(crate) fn update_cookie(fsp: Fsp) -> bool {
     let Some(reclaim @ Reclaim { cookie: Some(cookie), .. }) = opening() else { return false };
     let is_reclaimed = fsp.open() == reclaim.open;
     if is_reclaimed {
@@ -421,7 +424,7 @@ pub(super) fn update_cookie(fsp: Fsp) -> bool {
 
 /// Wraps the VFS call that reads a file's DOS attributes. That call also loads the file's creation time, so
 /// during a reclaim the metadata in the durable cookie must be updated afterwards.
-pub(super) unsafe extern "C" fn fget_dos_attributes(
+pub(crate) unsafe extern "C" fn fget_dos_attributes(
     handle: Handle,
     fsp: Fsp,
     attributes: *mut u32,

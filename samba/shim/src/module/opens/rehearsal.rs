@@ -22,14 +22,15 @@ use std::{io, ptr};
 use shim_protocol::paths::RelativePath;
 use shim_protocol::{DEVICE_LINE, Refusal, Rehearsal, Rehearsed, Reply, Request, RootDetails};
 
-use super::impersonation::{as_user, c_string, connect_unchecked, session_of, share_named};
-use super::mark::{self, Occasion};
-use super::{moved_file, reclaim, sync};
+use super::{moved_file, reclaim};
 use crate::abi::smbd::{self, Conn, FileId};
 use crate::abi::status::checked;
 use crate::abi::tevent::{Events, Frame};
 use crate::abi::{Opaque, errno, version};
 use crate::connection::{self, client};
+use crate::module::internal;
+use crate::module::shares::impersonation::{as_user, c_string, connect_unchecked, session_of, share_named};
+use crate::module::shares::mark::{self, Occasion};
 use crate::self_fence;
 
 /// How often this process asks the sidecar whether rehearsals can begin. The sidecar connects as an SMB
@@ -100,7 +101,7 @@ fn run() {
 /// Whether a rehearsal omits `entry` from the share's `vfs objects`. `entry` is a VFS module's name or path,
 /// with an optional argument. A module that is not installed stays in the list, so that the rehearsal fails
 /// just as a tree connect would. A rehearsal that stays outside the storage omits all modules.
-pub(super) fn leaves_out(entry: &CStr) -> bool {
+pub(crate) fn leaves_out(entry: &CStr) -> bool {
     if IS_USER_ONLY.get() {
         return true;
     }
@@ -116,7 +117,7 @@ fn cpu_ns() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is writable.
     unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &mut time) };
-    super::stamp::nanoseconds(time.tv_sec, time.tv_nsec).cast_unsigned()
+    crate::module::data::stamp::nanoseconds(time.tv_sec, time.tv_nsec).cast_unsigned()
 }
 
 /// Runs one rehearsal: as the handle's user if the job has one, and otherwise as the system account. The
@@ -377,7 +378,7 @@ fn try_open(conn: Conn, job: &Rehearsal, directory: &CStr, path: &CStr, flags: c
     let is_granted =
         || unsafe { libc::faccessat(libc::AT_FDCWD, path.as_ptr(), mode, libc::AT_EACCESS) == 0 };
     let opened = match conn.bypasses_kernel() {
-        true => sync::open_with(conn, &folder, &name, flags).map(drop),
+        true => internal::open_with(conn, &folder, &name, flags).map(drop),
         false => is_granted().then_some(()).ok_or_else(errno),
     };
     opened.map_err(|error| denied(&format!("cannot open the file: {}", io::Error::from_raw_os_error(error))))

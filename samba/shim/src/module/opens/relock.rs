@@ -16,15 +16,16 @@ use std::time::{Duration, Instant};
 
 use shim_protocol::{FileState, Refusal, Request};
 
-use super::kernel_locks::{self, Range};
 use super::own_opens::own_opens;
-use super::{lock_view, stamp};
 use crate::abi::libtdb::Data;
 use crate::abi::smbd::{self, Flag, Fsp};
 use crate::abi::status::SUCCESS;
 use crate::abi::syslog::Problem;
 use crate::abi::tevent::Frame;
 use crate::abi::vfs::{self, Word};
+use crate::module::data::kernel_locks::{self, Range};
+use crate::module::data::stamp;
+use crate::module::workarounds::lock_view;
 use crate::self_fence::successor::{self, SIGNAL_BYTE};
 use crate::{connection, self_fence};
 
@@ -67,7 +68,7 @@ mod samba {
 }
 
 /// Notes the locks of a handle that Samba has reopened, for [`take`]. Returns whether it has any.
-pub(super) fn note_locks(fsp: Fsp) -> bool {
+pub(crate) fn note_locks(fsp: Fsp) -> bool {
     let open = own_opens(|own| own.last);
     let ranges = kernel_locks::ranges_of(fsp, open);
     let has_locks = !ranges.is_empty();
@@ -77,7 +78,7 @@ pub(super) fn note_locks(fsp: Fsp) -> bool {
 
 /// Takes the kernel locks of the handle that Samba has just reopened for `open`. After an error, the caller
 /// must [`undo`] the reclaim.
-pub(super) fn take(fsp: Fsp, open: u32, known: &FileState) -> Result<(), Refusal> {
+pub(crate) fn take(fsp: Fsp, open: u32, known: &FileState) -> Result<(), Refusal> {
     let Some((_, mut ranges)) = OVERLOOKED.take().filter(|(of, _)| *of == open) else { return Ok(()) };
     // A kernel lock replaces what it overlaps, whereas an exclusive lock of SMB stays below a shared one.
     ranges.sort_by_key(|range| range.is_exclusive);
@@ -94,7 +95,7 @@ pub(super) fn take(fsp: Fsp, open: u32, known: &FileState) -> Result<(), Refusal
     // Until now, another program could lock a range, write, and unlock.
     stamp::on_storage(fsp).ok_or(Refusal::NotOpened)?.compare(known)?;
     kernel_locks::watch(fsp);
-    super::driver::run(shim_core::Event::Relocked(super::driver::introduce(fsp)));
+    crate::module::data::driver::run(shim_core::Event::Relocked(crate::module::data::driver::introduce(fsp)));
     Ok(())
 }
 
@@ -190,7 +191,7 @@ impl Drop for Waiting<'_> {
 /// # Safety
 ///
 /// `request` and the two words of `cookie` are the arguments of the reclaim, and `fsp` is not used again.
-pub(super) unsafe fn undo(fsp: Fsp, open: u32, request: Word, cookie: [Word; 2]) {
+pub(crate) unsafe fn undo(fsp: Fsp, open: u32, request: Word, cookie: [Word; 2]) {
     // The disconnect would set the client's write time again, over that of the other program.
     fsp.set(Flag::WriteTimeForced, false);
     let (frame, mut new_cookie) = (Frame::new(), Data::from_slice(&[]));

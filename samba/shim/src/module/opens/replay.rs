@@ -26,12 +26,16 @@ use std::os::fd::AsRawFd;
 use shim_protocol::page::key_hash;
 use shim_protocol::{Create, Reply, Request};
 
-use super::wanted::Wanted;
-use super::{deletion, reclaim, stale_leases, stamp, sync, tree_connect, verifier};
+use super::{deletion, reclaim, verifier};
 use crate::abi::errno;
 use crate::abi::smbd::{self, Conn, FileId, Fsp, Stat};
 use crate::abi::tevent::Frame;
 use crate::abi::vfs::{self, Handle, OpenHow};
+use crate::module::data::stamp;
+use crate::module::internal;
+use crate::module::shares::tree_connect;
+use crate::module::shares::wanted::Wanted;
+use crate::module::workarounds::stale_leases;
 use crate::{connection, self_fence};
 
 thread_local! {
@@ -49,14 +53,14 @@ thread_local! {
 }
 
 /// Notes the start of a CREATE, with its tree connect and CreateGuid if it asks for a durable v2 handle.
-pub(super) fn begin_create(durable: Option<(Conn, [u8; 16])>) {
+pub(crate) fn begin_create(durable: Option<(Conn, [u8; 16])>) {
     let protected = durable.filter(|(conn, _)| tree_connect::protection(*conn).is_some());
     CREATE_GUID.set(protected.map(|(_, create_guid)| create_guid));
 }
 
 /// Undoes an earlier attempt of the current CREATE, and announces this one if it is about to make a file.
 /// Returns true if the earlier attempt has made the file, and the file has to be opened as it is.
-pub(super) fn before_open(handle: Handle, wanted: &Wanted) -> bool {
+pub(crate) fn before_open(handle: Handle, wanted: &Wanted) -> bool {
     let Wanted { conn, name, lease, .. } = *wanted;
     UNMADE.set(None);
     let (Some(share), Some(page)) = (tree_connect::protection(conn), self_fence::page()) else {
@@ -107,7 +111,7 @@ fn reuse_if_unused(handle: Handle, wanted: &Wanted) -> Option<()> {
     let (name, _) = wanted.conn.find(&frame, wanted.name.path()).ok()?;
     // The guard fails if another client has the file. It is opened as root, because the file may lack its
     // ACL.
-    let guard = sync::as_root(|| deletion::open_exclusively(handle.next(), name)).ok()?;
+    let guard = internal::as_root(|| deletion::open_exclusively(handle.next(), name)).ok()?;
     let is_unused = guard.file_id() == file && is_empty_file(&guard.name().stat()) && !has_local_writer(guard)
         // Samba will not ask about a file that it cannot see. This cancels a deletion that is due.
         && deletion::check_open(wanted.conn, wanted.name, true).is_ok();
@@ -115,7 +119,7 @@ fn reuse_if_unused(handle: Handle, wanted: &Wanted) -> Option<()> {
     if let Some(lease) = wanted.lease.filter(|_| is_unused) {
         stale_leases::remove(file, lease);
     }
-    let _ = sync::as_root(|| deletion::close(guard));
+    let _ = internal::as_root(|| deletion::close(guard));
     REUSED.set(is_unused.then_some(file));
     // SAFETY: Samba has not begun to open the file.
     is_unused.then(|| unsafe { wanted.name.forget_file() })
@@ -126,7 +130,7 @@ fn is_empty_file(stat: &Stat) -> bool {
 }
 
 /// Opens a file that is no stream. `open` passes the call to the next module.
-pub(super) fn open_file(fsp: Fsp, how: &OpenHow, open: impl Fn(&OpenHow) -> c_int) -> c_int {
+pub(crate) fn open_file(fsp: Fsp, how: &OpenHow, open: impl Fn(&OpenHow) -> c_int) -> c_int {
     if let Some(fd) = open_reused(fsp, how, &open) {
         return fd;
     }
@@ -164,7 +168,7 @@ fn open_reused(fsp: Fsp, how: &OpenHow, open: impl Fn(&OpenHow) -> c_int) -> Opt
     let mut fd = open(&how);
     // A file's creator may write it regardless of its mode. But a module would keep root's credentials.
     if fd == -1 && errno() == libc::EACCES && !fsp.conn().bypasses_kernel() {
-        fd = sync::as_root(|| open(&how));
+        fd = internal::as_root(|| open(&how));
     }
     if fd == -1 {
         return None;
@@ -181,7 +185,7 @@ fn open_reused(fsp: Fsp, how: &OpenHow, open: impl Fn(&OpenHow) -> c_int) -> Opt
 }
 
 /// Call this when Samba has carried out the current CREATE.
-pub(super) fn after_open() {
+pub(crate) fn after_open() {
     REUSED.set(None);
     UNMADE.set(None);
 }
@@ -192,7 +196,7 @@ fn has_local_writer(fsp: Fsp) -> bool {
     /// From asm-generic/fcntl.h.
     const F_SETSIG: c_int = 10;
     let descriptor = fsp.kernel_descriptor().filter(|_| !fsp.is_remote() && !fsp.is_on_nfs());
-    sync::as_root(|| {
+    internal::as_root(|| {
         let Some(file) = descriptor.and_then(|it| File::open(format!("/proc/self/fd/{it}")).ok()) else {
             return false;
         };
@@ -207,7 +211,7 @@ fn has_local_writer(fsp: Fsp) -> bool {
 
 /// Called before a request that is not announced makes a name. The parts of its path are relative to the
 /// share.
-pub(super) fn before_new_name(conn: Conn, path: &[&CStr]) {
+pub(crate) fn before_new_name(conn: Conn, path: &[&CStr]) {
     let name = hash_of(conn, path);
     if tree_connect::protection(conn).is_some()
         && self_fence::page().is_some_and(|page| page.may_be_new_name(name))
@@ -223,12 +227,12 @@ fn hash_of(conn: Conn, path: &[&CStr]) -> u64 {
 }
 
 /// Whether the cluster has recorded the current CREATE.
-pub(super) fn is_announced() -> bool {
+pub(crate) fn is_announced() -> bool {
     ANNOUNCED.get().is_some()
 }
 
 /// Ends the announcement of the current CREATE. The grant of a protected open has done that already.
-pub(super) fn end_announcement(is_granted: bool) {
+pub(crate) fn end_announcement(is_granted: bool) {
     if let Some(name) = ANNOUNCED.take().filter(|_| !is_granted) {
         connection::ask(&Request::NotCreating { name });
     }

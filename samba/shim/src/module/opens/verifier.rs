@@ -6,9 +6,9 @@
 
 use shim_protocol::page::key_hash;
 
-use super::sticky_time::NS_PER_S;
 use crate::abi::smbd::{FileTimes, Fsp, Stat, TIME_OMITTED};
 use crate::abi::vfs;
+use crate::module::workarounds::sticky_time::NS_PER_S;
 
 const NS_PER_MS: i64 = 1_000_000;
 
@@ -17,7 +17,7 @@ fn verifier(create_guid: [u8; 16]) -> i64 {
 }
 
 /// Stores the verifier in a file that has just been made. If that fails, a replay may be refused.
-pub(super) fn store(create_guid: [u8; 16], fsp: Fsp, stat: &Stat) {
+pub(crate) fn store(create_guid: [u8; 16], fsp: Fsp, stat: &Stat) {
     // Samba may take the oldest time for that of the creation, so this one lies in the next millisecond.
     let ns = (stat.mtime.tv_nsec / NS_PER_MS + 1) * NS_PER_MS + verifier(create_guid);
     let atime = libc::timespec { tv_sec: stat.mtime.tv_sec + ns / NS_PER_S, tv_nsec: ns % NS_PER_S };
@@ -35,7 +35,7 @@ pub(super) fn store(create_guid: [u8; 16], fsp: Fsp, stat: &Stat) {
 }
 
 /// Whether the CREATE has made this file, provided that no other SMB request has.
-pub(super) fn is_made_by(create_guid: [u8; 16], stat: &Stat) -> bool {
+pub(crate) fn is_made_by(create_guid: [u8; 16], stat: &Stat) -> bool {
     // `map archive` lets only the owner execute a file that others may read. No usual umask does that.
     let has_archive_bit = stat.mode & 0o111 == 0o100 && stat.mode & 0o044 != 0;
     // A file that was moved here, or whose mode was set afterwards, has a later change time.

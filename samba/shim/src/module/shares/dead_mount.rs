@@ -36,7 +36,7 @@ thread_local! {
 }
 
 /// If `error` may come from a dead mount, blocks until the mount recovers or [`HELD_FOR`] has passed.
-pub(super) fn hold_back(error: c_int) {
+pub(crate) fn hold_back(error: c_int) {
     hold_back_in(c".", error);
 }
 
@@ -82,7 +82,7 @@ extern "C" fn map_nt_error_from_unix(error: c_int) -> Status {
 /// The VFS `chdir` operation. If it fails because the mount is dead, we block to give the node time to fail
 /// over. Other errors are delayed in `map_nt_error_from_unix`, but Samba does not call that function if it
 /// cannot enter the share: it simply responds with ACCESS_DENIED.
-pub(super) unsafe extern "C" fn chdir(handle: Handle, directory: smbd::Name) -> c_int {
+pub(crate) unsafe extern "C" fn chdir(handle: Handle, directory: smbd::Name) -> c_int {
     if let Some(conn) = handle.conn() {
         demand::enter(conn);
     }

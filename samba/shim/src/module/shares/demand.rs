@@ -15,7 +15,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 
 /// What has become of a client's request.
 #[derive(Clone, Copy)]
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     Served,
     Failed,
     LoggingOn,
@@ -29,12 +29,12 @@ thread_local! {
 }
 
 /// Notes that Samba is about to work in the share of `conn`.
-pub(super) fn enter(conn: Conn) {
+pub(crate) fn enter(conn: Conn) {
     TREE_ID.set(conn.tree_id());
 }
 
 /// Reports an outcome, if the sidecar wants to know.
-pub(super) fn note(outcome: Outcome) {
+pub(crate) fn note(outcome: Outcome) {
     if !self_fence::page().is_some_and(|page| page.must_report_requests()) {
         return;
     }

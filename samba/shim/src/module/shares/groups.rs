@@ -28,7 +28,7 @@ const DERIVED: [&[u32]; 5] = [&[1, 0], &[5, 2], &[5, 11], &[5, 32], &[22]];
 
 /// Encodes the group memberships of the user who opened `fsp`. Returns `None` if the groups are unknown or
 /// their encoding is too long.
-pub(super) fn of_open(fsp: Fsp) -> Option<Vec<u8>> {
+pub(crate) fn of_open(fsp: Fsp) -> Option<Vec<u8>> {
     let mut groups = token::groups_of(fsp)?;
     groups.retain(|group| !group.is_of_this_machine());
     Some(encode(&groups)).filter(|bytes| bytes.len() <= ENCODED_LEN_MAX)
@@ -54,7 +54,7 @@ fn encode(groups: &[Sid]) -> Vec<u8> {
 }
 
 /// Decodes the result of [`of_open`]. Returns `None` if the bytes are malformed.
-pub(super) fn decode(mut bytes: &[u8]) -> Option<Vec<Sid>> {
+pub(crate) fn decode(mut bytes: &[u8]) -> Option<Vec<Sid>> {
     if bytes.len() > ENCODED_LEN_MAX {
         return None;
     }

@@ -20,12 +20,12 @@ const FILE_READ_DATA: u32 = 0x1;
 const ANONYMOUS: &[u8] = b"S-1-5-7";
 const GUEST: &[u8] = b"-501";
 
-pub(super) fn c_string(bytes: &[u8]) -> Result<CString, Status> {
+pub(crate) fn c_string(bytes: &[u8]) -> Result<CString, Status> {
     CString::new(bytes).map_err(|_| status::INVALID_PARAMETER)
 }
 
 /// Looks up the number by which Samba identifies a share.
-pub(super) fn share_named(frame: &Frame, name: &[u8]) -> Option<c_int> {
+pub(crate) fn share_named(frame: &Frame, name: &[u8]) -> Option<c_int> {
     // Check that the share's name is a valid relative path, because Samba uses the name in paths: to find a
     // usershare, and as the value of `%S`.
     let name = RelativePath::new(name)?;
@@ -36,7 +36,7 @@ pub(super) fn share_named(frame: &Frame, name: &[u8]) -> Option<c_int> {
 }
 
 /// Connects to a share with `root` as its directory. The connection lasts until `frame` is dropped.
-pub(super) fn connect<'a>(
+pub(crate) fn connect<'a>(
     frame: &'a Frame,
     share: c_int,
     root: &CStr,
@@ -61,7 +61,7 @@ fn connect_for<'a>(
 
 /// If `conn` is being made by [`connect`], adds what VFS modules expect of a client's connection. Call this
 /// before any other module sees it. Returns false if that has failed.
-pub(super) fn complete(conn: Conn) -> bool {
+pub(crate) fn complete(conn: Conn) -> bool {
     CLIENT.take().is_none_or(|client| server_connection::complete(conn, &client))
 }
 
@@ -97,7 +97,7 @@ thread_local! {
 }
 
 /// Whether the connection that Samba is making is for a rehearsal.
-pub(super) fn is_for_rehearsal() -> bool {
+pub(crate) fn is_for_rehearsal() -> bool {
     ERRNO.get().is_some()
 }
 
@@ -126,13 +126,13 @@ unsafe extern "C" fn share_access_check(
 
 /// Saves `errno` after a failed operation on a share's root, so that a rehearsal can report why it could not
 /// connect. Does nothing unless a rehearsal is connecting.
-pub(super) fn note_errno() {
+pub(crate) fn note_errno() {
     ERRNO.set(ERRNO.get().map(|_| errno()));
 }
 
 /// Like [`connect_for`], but ignores the share's ACL. The error is an `errno`, or 0 if a VFS module has
 /// failed.
-pub(super) fn connect_unchecked<'a>(
+pub(crate) fn connect_unchecked<'a>(
     frame: &'a Frame,
     share: c_int,
     root: &CStr,
@@ -153,7 +153,7 @@ fn disable_token_log() {
 }
 
 /// Runs `action` as the user of `session`, which is the session that was used to make the connection `conn`.
-pub(super) fn as_user<R>(conn: Conn, session: Opaque, action: impl FnOnce() -> R) -> Result<R, Status> {
+pub(crate) fn as_user<R>(conn: Conn, session: Opaque, action: impl FnOnce() -> R) -> Result<R, Status> {
     disable_token_log();
     // SAFETY: the connection and the session exist.
     unsafe {
@@ -181,7 +181,7 @@ pub(super) fn as_user<R>(conn: Conn, session: Opaque, action: impl FnOnce() -> R
 /// a Unix user, the function uses `known_uid` instead. It fails if that fallback would be root.
 ///
 /// If `groups_of_logon` is `None`, a domain user gets only the groups that this node knows.
-pub(super) fn session_of(
+pub(crate) fn session_of(
     frame: &Frame,
     owner: &[u8],
     groups_of_logon: Option<&[u8]>,

@@ -9,10 +9,10 @@ use std::path::Path;
 use shim_protocol::mark::{ATTRIBUTE, LEN_MAX, mounted};
 use shim_protocol::{Reply, Request};
 
-use super::sync::{self, as_root};
 use crate::abi::smbd::{self, Conn, Fsp};
 use crate::abi::{errno, vfs};
 use crate::connection;
+use crate::module::internal::{self, as_root};
 
 /// The errors of storage that cannot carry a mark, or that does not let root read it.
 const NO_MEANS: [c_int; 4] = [libc::EOPNOTSUPP, libc::ENOSYS, libc::EACCES, libc::EPERM];
@@ -22,7 +22,7 @@ const ATTEMPTS: usize = 3;
 
 /// Who asks.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Occasion {
+pub(crate) enum Occasion {
     /// A client's files are about to be used.
     Use,
     /// An empty root gets no mark from a rehearsal, because it may be a bare mount point.
@@ -30,7 +30,7 @@ pub(super) enum Occasion {
 }
 
 /// Why the share must not be used.
-pub(super) enum Refusal {
+pub(crate) enum Refusal {
     /// The storage is not this cluster's. The text is for operators.
     Foreign(String),
     /// The mark cannot be read, so nothing is known.
@@ -46,14 +46,14 @@ enum Root<'a> {
 
 /// Checks that the share at `directory` belongs to this cluster, and marks it if it is free. In a share that
 /// bypasses the kernel, the root must be the working directory.
-pub(super) fn check(conn: Conn, directory: &CStr, occasion: Occasion) -> Result<(), Refusal> {
+pub(crate) fn check(conn: Conn, directory: &CStr, occasion: Occasion) -> Result<(), Refusal> {
     as_root(|| {
         if !conn.bypasses_kernel() {
             // Unlike `.`, this name needs no permission in the directory, which `root_squash` may deny.
             let path = if directory == shim_core::CURRENT { c"/proc/self/cwd" } else { directory };
             return negotiate(conn, Root::Mounted(path), occasion);
         }
-        match sync::open_working_directory(conn) {
+        match internal::open_working_directory(conn) {
             Ok(root) => negotiate(conn, Root::OfModule(root.fsp()), occasion),
             Err(error) if NO_MEANS.contains(&error) => Ok(()),
             Err(error) => Err(Refusal::Unreadable(error)),

@@ -136,7 +136,7 @@ fn wait_for_fence() {
 /// # Safety
 ///
 /// The state of `request` is a `struct smbd_smb2_tree_connect_state`.
-pub(super) unsafe fn end_tree_connect(request: tevent::RawRequest) {
+pub(crate) unsafe fn end_tree_connect(request: tevent::RawRequest) {
     if IS_LINUX.get() && version::known().is_some() {
         // SAFETY: the caller upholds this function's safety contract. All known versions have these members.
         let state = unsafe { &mut *request.state::<TreeConnectState>() };

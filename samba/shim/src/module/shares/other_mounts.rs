@@ -41,7 +41,7 @@ real! {
 /// Runs `connect`, which connects a share's VFS modules. The module `glusterfs_fuse` searches the mount table
 /// at this point, so unused mounts are hidden if the share has that module. Otherwise nothing is hidden,
 /// because other modules may need the complete table.
-pub(super) fn connect<R>(conn: Option<Conn>, connect: impl FnOnce() -> R) -> R {
+pub(crate) fn connect<R>(conn: Option<Conn>, connect: impl FnOnce() -> R) -> R {
     DEVICES.with(|devices| devices.take());
     if conn.is_some_and(|conn| conn.has_module(c"glusterfs_fuse")) { hidden_from(connect) } else { connect() }
 }
@@ -55,7 +55,7 @@ fn hidden_from<R>(search: impl FnOnce() -> R) -> R {
     result
 }
 
-pub(super) unsafe extern "C" fn file_id_create(handle: Handle, stat: *const Stat) -> FileId {
+pub(crate) unsafe extern "C" fn file_id_create(handle: Handle, stat: *const Stat) -> FileId {
     // SAFETY: Samba passes the metadata of a file.
     DEVICES.with(|devices| devices.borrow_mut().insert(unsafe { (*stat).device }));
     // SAFETY: the caller's arguments are passed through.

@@ -13,9 +13,9 @@ use std::mem::ManuallyDrop;
 
 use shim_protocol::{Request, StorageSession};
 
-use super::sync::{self, as_root};
 use crate::abi::smbd::{self, Conn, Fsp};
 use crate::abi::{errno, keeping_errno, vfs};
+use crate::module::internal::{self, as_root};
 use crate::{connection, self_fence};
 
 /// The file system types that a CephFS mount has in `mountinfo`.
@@ -45,7 +45,7 @@ fn is_wanted() -> bool {
 /// Forgets which devices of a share have been checked for CephFS sessions. This is needed whenever the share
 /// is connected, because its VFS modules may start a new session, and a new mount may reuse an old device
 /// number.
-pub(super) fn forget(conn: Conn) {
+pub(crate) fn forget(conn: Conn) {
     EXAMINED.with(|examined| examined.borrow_mut().retain(|known| known.share != conn.share_number()));
 }
 
@@ -53,18 +53,18 @@ pub(super) fn forget(conn: Conn) {
 /// as soon as the module has connected, so that the storage fence can evict the session. Even resolving the
 /// share's path makes the session acquire CephFS capabilities. If this node died, those capabilities would
 /// block other CephFS clients.
-pub(super) fn examine_module(conn: Conn) -> bool {
+pub(crate) fn examine_module(conn: Conn) -> bool {
     if !is_wanted() || !(conn.has_module(c"ceph") || conn.has_module(c"ceph_new")) {
         return true;
     }
     until_it_succeeds(conn, ANY_DEVICE, || {
-        as_root(|| report(sync::open_working_directory(conn).ok()?.fsp(), "", !uses_proxy(conn)))
+        as_root(|| report(internal::open_working_directory(conn).ok()?.fsp(), "", !uses_proxy(conn)))
     })
 }
 
 /// Reports the CephFS session of the mount that contains a file. This runs after each fstat, which is Samba's
 /// first operation on a new handle, so it also covers mounts inside a share or behind a wide link.
-pub(super) fn examine_mount(fsp: Fsp, device: libc::dev_t) {
+pub(crate) fn examine_mount(fsp: Fsp, device: libc::dev_t) {
     if !is_wanted() || fsp.name().stream().is_some() || fsp.conn().bypasses_kernel() {
         return;
     }

@@ -44,16 +44,16 @@ const EXAMINE_AGAIN_AFTER: Duration = Duration::from_millis(500);
 
 /// A share whose durable opens the cluster protects.
 #[derive(Clone, Copy)]
-pub(super) struct Protected {
+pub(crate) struct Protected {
     /// Whether changes are acknowledged before they are synced (`holdfast:durability = relaxed`).
-    pub(super) is_relaxed: bool,
+    pub(crate) is_relaxed: bool,
     /// Whether the open that the shim is about to protect is a persistent handle. A client can reclaim a
     /// persistent handle even if it is dirty, that is, if it has acknowledged changes that are not synced
     /// yet.
-    pub(super) is_persistent: bool,
+    pub(crate) is_persistent: bool,
     /// The device number of the share's root directory, in the form that Samba uses in its file ids. 0 if the
     /// number is unknown.
-    pub(super) root_device: u64,
+    pub(crate) root_device: u64,
 }
 
 /// The progress of a tree connect.
@@ -193,7 +193,7 @@ thread_local! {
 }
 
 /// Whether the client has a tree connect to a file share.
-pub(super) fn any() -> bool {
+pub(crate) fn any() -> bool {
     TREE_CONNECTS.with(|all| !all.borrow().is_empty())
 }
 
@@ -202,13 +202,13 @@ fn all(scope: &Scope) -> Vec<Conn<'_>> {
 }
 
 /// Whether the client has entered a protected share.
-pub(super) fn any_protected() -> bool {
+pub(crate) fn any_protected() -> bool {
     all(&Scope::new()).into_iter().any(|conn| protection(conn).is_some())
 }
 
 /// Returns the protection settings of the connection's share. Returns `None` if the share is unprotected, or
 /// if the sidecar has not admitted the client to it yet.
-pub(super) fn protection(conn: Conn) -> Option<Protected> {
+pub(crate) fn protection(conn: Conn) -> Option<Protected> {
     match gate_of(conn)?.get() {
         Gate::Entered(share) => Some(share),
         _ => None,
@@ -233,27 +233,27 @@ fn examine_module(conn: Conn) {
 
 /// Notes that the client is reconnecting, because its session setup named a previous session (MS-SMB2
 /// 3.3.5.5.3).
-pub(super) fn client_reconnects() {
+pub(crate) fn client_reconnects() {
     IS_RECONNECTING.set(true);
 }
 
 /// Remembers why the sidecar refused the current tree connect, so that [`failed`] can decide how to tell the
 /// client.
-pub(super) fn note_refusal(reply: Option<&Reply>) {
+pub(crate) fn note_refusal(reply: Option<&Reply>) {
     REFUSAL.set(Some(Unavailable::of(reply)));
 }
 
 /// Clears `REFUSAL` after a DFS referral request. Samba connects to a share temporarily to answer such a
 /// request, and the sidecar may refuse that connection. The refusal must not be applied to a later tree
 /// connect.
-pub(super) fn forget_refusal() {
+pub(crate) fn forget_refusal() {
     REFUSAL.set(None);
 }
 
 /// Called after a tree connect has failed and Samba has freed it. If it failed because the sidecar refused
 /// it, returns the status to send to the client, and may also reset the client's connection. That status
 /// replaces Samba's own, which would say that the share does not exist.
-pub(super) fn failed(has_other_shares: bool) -> Option<Status> {
+pub(crate) fn failed(has_other_shares: bool) -> Option<Status> {
     if REFUSAL.take()?.resets(has_other_shares, IS_RECONNECTING.get()) {
         client::reset();
     }
@@ -288,13 +288,13 @@ fn follow_storage() {
 }
 
 /// Whether this is a client's tree connect to a file share, protected or not.
-pub(super) fn serves_files(conn: Conn) -> bool {
+pub(crate) fn serves_files(conn: Conn) -> bool {
     gate_of(conn).is_some()
 }
 
 /// Notes that the client is opening or renaming a file through the tree connect `conn`. Returns the share's
 /// name if the share is protected and this is the first such call for `conn`. Otherwise returns `None`.
-pub(super) fn note_open(conn: Conn) -> Option<Vec<u8>> {
+pub(crate) fn note_open(conn: Conn) -> Option<Vec<u8>> {
     let connect = tree_connect_of(conn).filter(|connect| matches!(connect.gate.get(), Gate::Entered(_)))?;
     (!connect.has_opened.replace(true)).then(|| connect.share.clone())
 }
@@ -303,7 +303,7 @@ pub(super) fn note_open(conn: Conn) -> Option<Vec<u8>> {
 /// settings if it is protected. Admission normally happens during the tree connect, in Samba's second
 /// `realpath` call; otherwise it is requested here. Every CREATE calls this function, so no open can bypass
 /// the check.
-pub(super) fn entered(conn: Conn) -> Result<Option<Protected>, Status> {
+pub(crate) fn entered(conn: Conn) -> Result<Option<Protected>, Status> {
     let Some(connect) = tree_connect_of(conn) else { return Ok(None) };
     if self_fence::is_passive() {
         return Ok(None);
@@ -322,7 +322,7 @@ pub(super) fn entered(conn: Conn) -> Result<Option<Protected>, Status> {
 /// may lead out of the share through a symbolic link (Samba's `wide links`). In that case, this node must
 /// also be the one that serves the directory to which the link leads. `may_move` says whether the client's
 /// request may rename, replace or delete the path.
-pub(super) fn enter_for(conn: Conn, parts: &[&CStr], may_move: bool) -> Result<(), Status> {
+pub(crate) fn enter_for(conn: Conn, parts: &[&CStr], may_move: bool) -> Result<(), Status> {
     /// MAXSYMLINKS of Linux.
     const LINKS_MAX: usize = 40;
     let is_protected = entered(conn)?.is_some();
@@ -350,7 +350,7 @@ pub(super) fn enter_for(conn: Conn, parts: &[&CStr], may_move: bool) -> Result<(
 
 /// Checks that this node may serve the file of a CREATE, if that has a second name. No path shows in which
 /// share the other name is, and only one `smbd` can compare the opens of a file.
-pub(super) fn enter_linked_file(wanted: &Wanted) -> Result<(), Status> {
+pub(crate) fn enter_linked_file(wanted: &Wanted) -> Result<(), Status> {
     /// FILE_READ_ATTRIBUTES, READ_CONTROL and SYNCHRONIZE, which conflict with no other open.
     const LOOKS: u32 = 0x80 | 0x2_0000 | 0x10_0000;
     let (conn, stat) = (wanted.conn, wanted.name.stat());
@@ -381,7 +381,7 @@ fn ask_for(conn: Conn, directory: &[u8], device: u64) -> Option<Reply> {
     connection::ask(&request)
 }
 
-pub(super) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, user: Word) -> c_int {
+pub(crate) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, user: Word) -> c_int {
     self_fence::before_tree_connect();
     if !handle.conn().is_none_or(impersonation::complete) {
         set_errno(libc::ENOMEM);
@@ -422,7 +422,7 @@ pub(super) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, us
     result
 }
 
-pub(super) unsafe extern "C" fn realpath<'a>(
+pub(crate) unsafe extern "C" fn realpath<'a>(
     handle: Handle,
     parent: Opaque,
     name: Name<'a>,
@@ -486,7 +486,7 @@ fn enter(conn: Conn, connect: &TreeConnect, directory: &CStr) -> Result<Protecte
 }
 
 /// Returns the device number of a directory, in the form that Samba uses in this connection's file ids.
-pub(super) fn device_of(conn: Conn, directory: &CStr) -> Option<u64> {
+pub(crate) fn device_of(conn: Conn, directory: &CStr) -> Option<u64> {
     let frame = Frame::new();
     let name = Name::new(&frame, directory)?;
     // SAFETY: the connection and the name exist.

@@ -48,7 +48,7 @@ thread_local! {
 /// # Safety
 ///
 /// As for Samba's `lp_vfs_objects`.
-pub(super) unsafe fn vfs_objects(number: c_int) -> *const *const c_char {
+pub(crate) unsafe fn vfs_objects(number: c_int) -> *const *const c_char {
     self_fence::before_tree_connect();
     HAS_ADDED.set(false);
     let Some(name) = name_of(number) else { return REFUSING.as_ptr() };
@@ -75,7 +75,7 @@ pub(super) unsafe fn vfs_objects(number: c_int) -> *const *const c_char {
 /// Called when an SMB request ends. If the request added a share to `SHARES` but did not result in a tree
 /// connect (`has_connected` is false), this removes the share again. If the share is protected, this also
 /// tells the sidecar that the client has left it.
-pub(super) fn end_request(has_connected: bool) {
+pub(crate) fn end_request(has_connected: bool) {
     if HAS_ADDED.take() && !has_connected {
         let (left, index) = SHARES.with(|shares| {
             let mut shares = shares.borrow_mut();
@@ -88,7 +88,7 @@ pub(super) fn end_request(has_connected: bool) {
 }
 
 /// Whether the client has entered a share other than `IPC$`.
-pub(super) fn has_shares() -> bool {
+pub(crate) fn has_shares() -> bool {
     SHARES.with(|shares| shares.borrow().iter().any(|share| !share.name.eq_ignore_ascii_case(b"IPC$")))
 }
 

@@ -23,7 +23,7 @@ thread_local! {
 }
 
 /// Runs `action`, a disconnect or a reclaim of `open`, so that Samba does not see the locks of other handles.
-pub(super) fn with_own_locks<R>(open: u32, is_disconnect: bool, action: impl FnOnce() -> R) -> R {
+pub(crate) fn with_own_locks<R>(open: u32, is_disconnect: bool, action: impl FnOnce() -> R) -> R {
     if version::known().is_some_and(|known| known.layout.reclaims_beside_other_opens) {
         // At a disconnect, Samba may delete a record that looks empty.
         VIEW.set(View::NextOwn { open, needs_own: is_disconnect });

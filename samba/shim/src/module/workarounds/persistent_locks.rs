@@ -32,7 +32,7 @@ thread_local! {
     static LAST_READ: Cell<Option<[u8; 24]>> = const { Cell::new(None) };
 }
 
-pub(super) fn add_to(table: &mut Table) -> Option<()> {
+pub(crate) fn add_to(table: &mut Table) -> Option<()> {
     if version::known()?.layout.has_version_1 {
         table.set("brl_lock_windows", &[brl_lock_windows as _])?;
         table.set("strict_lock_check", &[strict_lock_check as _])?;

@@ -7,10 +7,10 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use super::tree_connect;
 use crate::abi::smbd::{self, ServerId};
 use crate::abi::tevent::Events;
 use crate::connection::client;
+use crate::module::shares::tree_connect;
 
 /// The pause between two checks of the awaited process.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -28,7 +28,7 @@ pub(crate) fn awaits(process: ServerId) {
 }
 
 /// Notes that the previous session has ended, so that the session setup goes on.
-pub(super) fn has_ended() {
+pub(crate) fn has_ended() {
     AWAITED.set(None);
 }
 

@@ -9,12 +9,12 @@ use std::mem::ManuallyDrop;
 
 use shim_protocol::{Reply, Request};
 
-use super::tree_connect;
 use crate::abi::smbd::{Conn, FileId, Name, get_existing_share_mode_lock};
 use crate::abi::status::{INVALID_PARAMETER, SHARING_VIOLATION, Status};
 use crate::abi::tevent::Frame;
 use crate::abi::{Opaque, real};
 use crate::connection;
+use crate::module::shares::tree_connect;
 
 /// `struct leases_db_key`. On a little-endian machine, its bytes are the key in `leases.tdb`.
 #[repr(C, align(8))]
@@ -55,7 +55,7 @@ pub(crate) fn note_purged(key: &[u8], leases: &[u8]) {
 
 /// Removes `file` from the record of a lease, unless a live process has the file open under that lease. Does
 /// nothing unless the file has a share-mode record.
-pub(super) fn remove(file: FileId, lease: [u8; 32]) {
+pub(crate) fn remove(file: FileId, lease: [u8; 32]) {
     note_purged(&file.key(), &lease);
     remove_purged();
 }
@@ -63,7 +63,7 @@ pub(super) fn remove(file: FileId, lease: [u8; 32]) {
 /// Calls `open`, which opens a file for a client, and retries it once if it failed because of a stale lease.
 /// A stale lease can cause a failure because Samba refuses a lease key that is in use for another file name
 /// (MS-SMB2 3.3.5.9.8). Samba makes that check before it changes anything, so the retry is safe.
-pub(super) fn around_open(conn: Conn, name: Name, has_lease: bool, open: impl Fn() -> Status) -> Status {
+pub(crate) fn around_open(conn: Conn, name: Name, has_lease: bool, open: impl Fn() -> Status) -> Status {
     FIRST_READ.set(None);
     let mut status = open();
     if status == INVALID_PARAMETER && has_lease && report_refusal(conn, name) == Some(Reply::Retry) {

@@ -11,14 +11,15 @@
 
 use shim_core::{Event, HandleId, Operation, StickyTime};
 
-use super::changing::Changing;
-use super::{driver, requests, stamp, sync};
 use crate::abi::kept::Scope;
 use crate::abi::smbd::{FileTimes, Flag, Fsp, TIME_OMITTED};
 use crate::abi::syslog::Problem;
 use crate::abi::{release, vfs};
+use crate::module::data::changing::Changing;
+use crate::module::data::{driver, requests, stamp};
+use crate::module::internal;
 
-pub(super) const NS_PER_S: i64 = 1_000_000_000;
+pub(crate) const NS_PER_S: i64 = 1_000_000_000;
 
 /// For a handle with a sticky write time, returns the file's write time and whether the file's last change
 /// was a write. Returns `None` for other handles, and before Samba 4.23.
@@ -30,7 +31,7 @@ fn write_time(fsp: Fsp) -> Option<(i64, bool)> {
 
 /// Reports the handle's sticky write time to the cluster before a write replaces it, unless the cluster
 /// already knows that time.
-pub(super) fn before_write(fsp: Fsp) {
+pub(crate) fn before_write(fsp: Fsp) {
     if !release::current().layout.delays_write_time {
         let sticky_time_ns = write_time(fsp).map(|(time_ns, _)| time_ns);
         driver::run(Event::WritesOver { file: fsp.file_id(), sticky_time_ns });
@@ -38,7 +39,7 @@ pub(super) fn before_write(fsp: Fsp) {
 }
 
 /// Reads the write time of a handle through which a client has set it.
-pub(super) fn of(handle: HandleId) -> Option<StickyTime> {
+pub(crate) fn of(handle: HandleId) -> Option<StickyTime> {
     let scope = Scope::new();
     let fsp = Fsp::of(handle, &scope)?;
     let (time_ns, is_of_write) = write_time(fsp).unzip();
@@ -53,7 +54,7 @@ pub(super) fn of(handle: HandleId) -> Option<StickyTime> {
 /// Sets the file's write time back to `reported_ns` if that time has since been replaced. There are two such
 /// cases: a write through a handle with a sticky write time has replaced it, or the storage itself has
 /// replaced it. The caller indicates the second case with `by_storage`.
-pub(super) fn restore(fsp: Fsp, reported_ns: i64, by_storage: bool) {
+pub(crate) fn restore(fsp: Fsp, reported_ns: i64, by_storage: bool) {
     if !by_storage
         && !write_time(fsp).is_some_and(|(time_ns, is_of_write)| is_of_write && time_ns != reported_ns)
     {
@@ -73,7 +74,7 @@ pub(super) fn restore(fsp: Fsp, reported_ns: i64, by_storage: bool) {
     // SAFETY: the file is open. Samba writes to `times` only if `mtime` or `atime` is omitted.
     let set = || unsafe { vfs::smb_vfs_call_fntimes(fsp.conn().top().next(), fsp, &times) == 0 };
     // Retry as root, because `dos filetimes` lets a client set the time of a file that it does not own.
-    let is_set = set() || sync::as_root(set);
+    let is_set = set() || internal::as_root(set);
     changing.end();
     fsp.name().set_write_time(if is_set { mtime } else { cached });
     if !is_set {
