@@ -60,6 +60,8 @@ pub enum Call {
     /// Read the state of a file. `confirms` asks for its `unchanged_until_ns`. The answer is `Seen` or
     /// `Failed`.
     Examine { handle: HandleId, confirms: bool },
+    /// Only carry out the earlier actions. The answer is `Done`.
+    Continue,
     /// Look up a path. The answer is `Found` or `Failed`.
     Find(Path),
 }

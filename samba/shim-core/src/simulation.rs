@@ -95,6 +95,8 @@ struct Site {
     blocks: bool,
     /// The shim does not know the client's sockets.
     cannot_hold: bool,
+    /// The process blocks for each report, as it does while the sidecar restarts.
+    commits_at_once: bool,
     /// Locks are mirrored in the kernel.
     has_kernel_locks: bool,
 }
@@ -217,16 +219,21 @@ impl World {
 fn random_run(seed: u64) -> World {
     let mut random = StdRng::seed_from_u64(seed);
     let modes = [0, 1].map(|bit| if seed >> bit & 1 == 0 { Mode::Strict } else { Mode::Relaxed });
-    let [is_fenced, has_sessions, blocks, cannot_hold, has_kernel_locks, collides] =
+    let [is_fenced, has_sessions, blocks, cannot_hold, has_kernel_locks, commits_at_once, collides] =
         [(); _].map(|()| random.random_bool(0.15));
-    let site = Site { is_fenced, has_sessions, blocks, cannot_hold, has_kernel_locks };
+    let site = Site { is_fenced, has_sessions, blocks, cannot_hold, commits_at_once, has_kernel_locks };
     let mut world = World::new(site, modes, if collides { 1 } else { 256 });
     world.has_faults = seed.is_multiple_of(3);
     let commands = [COMMANDS, if world.has_faults { FAULTS } else { &[] }].concat();
     world.random = Some(StdRng::from_rng(&mut random));
     world.trace = (std::env::var("HOLDFAST_TRACE") == Ok(seed.to_string())).then(String::new);
     world.run(0, "fork");
-    world.run(0, ["open durable new", "open new", "move-directory"].choose(&mut random).unwrap());
+    world.run(
+        0,
+        ["open durable new", "open new", "open durable new unknown", "move-directory"]
+            .choose(&mut random)
+            .unwrap(),
+    );
     for _ in 0..STEPS {
         let at = random.random_range(0..2);
         let (command, _) = commands.choose_weighted(&mut random, |(_, weight)| *weight).unwrap();
@@ -280,9 +287,10 @@ impl goldenscript::Runner for Script {
         );
         let has = |word| words.contains(&word);
         if has("start") {
-            let [is_fenced, has_sessions, blocks, cannot_hold, has_kernel_locks] =
-                ["fenced", "cephfs", "blocking", "cannot-hold", "kernel-locks"].map(has);
-            let site = Site { is_fenced, has_sessions, blocks, cannot_hold, has_kernel_locks };
+            let [is_fenced, has_sessions, blocks, cannot_hold, commits_at_once, has_kernel_locks] =
+                ["fenced", "cephfs", "blocking", "cannot-hold", "restarting", "kernel-locks"].map(has);
+            let site =
+                Site { is_fenced, has_sessions, blocks, cannot_hold, commits_at_once, has_kernel_locks };
             let modes =
                 ["relaxed", "other-relaxed"].map(|word| if has(word) { Mode::Relaxed } else { Mode::Strict });
             self.0 = World::new(site, modes, 256);

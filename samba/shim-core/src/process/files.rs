@@ -115,6 +115,10 @@ impl<V: View> Process<V> {
 
     /// Records a handle until it is freed, unless it is known.
     pub(super) fn add_handle(&mut self, Handle { id, file, tree }: Handle) {
+        // Samba sets the id of a new file only after it has given the file its owner and its permissions.
+        if self.file_of(id).is_some_and(|earlier| earlier != file) {
+            self.remove_handle(id);
+        }
         if self.handles.insert(id, file).is_none() {
             let known = Known { id, tree, has_changed: false, has_kernel_locks: false };
             self.files.entry(file).or_default().handles.push(known);

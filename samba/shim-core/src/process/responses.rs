@@ -11,8 +11,8 @@
 use std::mem;
 
 use super::files::File;
-use super::{Process, Task};
-use crate::action::{Action, Verdict};
+use super::{Awaited, Process, Task};
+use crate::action::{Action, Call, Verdict};
 use crate::event::StickyTime;
 use crate::ids::{FileId, HandleId, RequestId, ResponseId, TreeId};
 use crate::machine::{Errno, Wait};
@@ -129,6 +129,16 @@ impl<V: View> Process<V> {
     }
 
     pub(super) fn hold(&mut self, id: ResponseId, hold: Hold) {
+        // A report may be committed at once. Its release must not come before the hold that it undoes.
+        if self
+            .work
+            .actions
+            .iter()
+            .any(|action| matches!(action, Action::Send { .. } | Action::FinishReports))
+        {
+            self.then(Task::Hold(id, hold));
+            return self.call(Call::Continue, Awaited::Nothing);
+        }
         let Some(response) = self.responses.get_mut(&id) else { return };
         response.hold = Some(hold);
         let (waits, error) = (response.waits > 0, response.error);
@@ -205,7 +215,7 @@ impl<V: View> Process<V> {
                 self.awaits_writes(file);
             }
             (Kind::Read, Some(file)) => revealed.push(file),
-            (Kind::Read | Kind::Ioctl, None) if has_succeeded => revealed.extend(self.files.keys()),
+            (Kind::Read, None) if has_succeeded => revealed.extend(self.files.keys()),
             (Kind::QueryInfo, _) => revealed.extend(current.examined.and_then(|handle| self.file_of(handle))),
             (Kind::QueryDirectory, _) => revealed.extend(self.open_directories()),
             _ => {}

@@ -289,6 +289,14 @@ impl World {
             self.event(at, Event::NamesChange(DIRECTORIES[0]));
             changes = [Object::File, Object::Directory(0)].map(|object| self.change_disk(object)).into();
             self.disk.first_name = changes.last().copied();
+            // Samba sets the owner of the file before it knows the file's id.
+            let (change, file, request) =
+                (ChangeId(self.next_id()), FileId::default(), command.known(Kind::Create, None));
+            let (handle, operation) = (Some(Handle { id, file, tree: TREE }), Operation::SetMetadata);
+            if request.is_none() {
+                self.event(at, Event::ChangeBegins { id: change, file, handle, mode, operation, request });
+                self.event(at, Event::ChangeEnds(change));
+            }
             how = Opening::Created;
         } else if command.has("overwrite") {
             changes.insert(self.change_now(command, Kind::Create, id, Operation::Resize));

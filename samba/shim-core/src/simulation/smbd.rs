@@ -320,6 +320,7 @@ impl World {
                 assert!(self.smbds[at].memory.borrow().properties.contains(&(handle, Property::Descriptor)));
                 return Answer::Seen(self.examine(at, confirms));
             }
+            Call::Continue => {}
             Call::Find(path) => {
                 let directory = [c"a", c"b"].iter().position(|name| *name == &*path.name);
                 return directory.map_or(Answer::Failed, |at| Answer::Found(DIRECTORIES[at]));
@@ -397,6 +398,9 @@ impl World {
                 let description = describe(&request);
                 smbd.outbox.push_back((report, request, records, smbd.is_racing));
                 self.note(at, || format!("send {description}"));
+                if self.site.commits_at_once {
+                    self.finish_reports(at);
+                }
             }
             Action::FinishReports => self.finish_reports(at),
             Action::HoldOutput(response) if self.site.cannot_hold => {

@@ -5,11 +5,16 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::ffi::c_void;
+use std::ffi::{c_char, c_int, c_void};
 use std::mem::ManuallyDrop;
 use std::ptr::NonNull;
 
-use super::tevent;
+use super::{Opaque, real};
+
+real! {
+    fn talloc_named_const(parent: Opaque, len: usize, name: *const c_char) -> Opaque;
+    fn _talloc_set_destructor(memory: Opaque, destructor: extern "C" fn(Opaque) -> c_int) -> ();
+}
 
 /// The type of an object. An id of another type resolves to nothing.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -22,13 +27,15 @@ pub(super) enum Type {
 struct Table {
     by_address: BTreeMap<usize, (Type, u64)>,
     by_id: BTreeMap<u64, (Type, NonNull<c_void>)>,
+    /// What is called when an object is freed.
+    on_free: BTreeMap<u64, fn(u64)>,
     last_id: u64,
 }
 
 thread_local! {
     // This is never dropped, because Samba may still free objects while the process exits.
     static TABLE: ManuallyDrop<RefCell<Table>> = const {
-        ManuallyDrop::new(RefCell::new(Table { by_address: BTreeMap::new(), by_id: BTreeMap::new(), last_id: 0 }))
+        ManuallyDrop::new(RefCell::new(Table { by_address: BTreeMap::new(), by_id: BTreeMap::new(), on_free: BTreeMap::new(), last_id: 0 }))
     };
 }
 
@@ -45,15 +52,44 @@ impl Scope {
     }
 }
 
+/// Moves `value` into a talloc child of `parent`, so that it is dropped when `parent` is freed. Returns the
+/// value's new address. Like any allocation of Rust, it aborts the process if there is not enough memory.
+///
+/// # Safety
+///
+/// `parent` is a talloc allocation.
+pub(super) unsafe fn keep<T>(parent: Opaque, value: T) -> NonNull<T> {
+    extern "C" fn destructor<T>(memory: Opaque) -> c_int {
+        // SAFETY: `keep` has written the value, and talloc calls this destructor once.
+        unsafe { memory.cast::<T>().drop_in_place() };
+        0
+    }
+    // SAFETY: talloc returns memory of this length, with the alignment of malloc.
+    unsafe {
+        let memory = NonNull::new(talloc_named_const(parent, size_of::<T>(), c"holdfast".as_ptr()));
+        let memory = memory.unwrap_or_else(|| std::alloc::handle_alloc_error(std::alloc::Layout::new::<T>()));
+        memory.cast::<T>().write(value);
+        _talloc_set_destructor(memory.as_ptr(), destructor::<T>);
+        memory.cast()
+    }
+}
+
 /// Removes an object from the table.
 struct Entry(u64);
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        table(|table| {
-            table.by_id.remove(&self.0).map(|(_, object)| table.by_address.remove(&object.addr().get()))
+        let on_free = table(|table| {
+            table.by_id.remove(&self.0).map(|(_, object)| table.by_address.remove(&object.addr().get()));
+            table.on_free.remove(&self.0)
         });
+        on_free.into_iter().for_each(|on_free| on_free(self.0));
     }
+}
+
+/// Calls `action` with the id of an object when Samba frees it. This replaces an earlier action.
+pub(crate) fn on_free(id: u64, action: fn(u64)) {
+    table(|table| table.by_id.contains_key(&id).then(|| table.on_free.insert(id, action)));
 }
 
 /// The id of an object, which gets one if it has none.
@@ -72,7 +108,7 @@ pub(super) unsafe fn id_of(object: NonNull<c_void>, of_type: Type) -> u64 {
         table.last_id
     });
     // SAFETY: the caller upholds this function's safety contract.
-    unsafe { tevent::keep(object.as_ptr(), Entry(id)) };
+    unsafe { keep(object.as_ptr(), Entry(id)) };
     id
 }
 

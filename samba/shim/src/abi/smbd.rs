@@ -600,7 +600,7 @@ impl<'a> Fsp<'a> {
     /// Attaches `value` to this handle, so that it is dropped when Samba frees the handle.
     pub(crate) fn keep<T: 'static>(self, value: T) {
         // SAFETY: Samba allocates handles with talloc.
-        unsafe { tevent::keep(self.0.as_ptr().cast(), value) };
+        unsafe { kept::keep(self.0.as_ptr().cast(), value) };
     }
 
     /// The handle's file descriptor. Returns `None` if the share bypasses the kernel (as with `vfs_ceph`), or

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use shim_core::RequestId;
 
-use super::kept::{self, Type};
+use super::kept::{self, Type, keep};
 use super::status::Status;
 use super::{Opaque, real};
 
@@ -67,35 +67,11 @@ real! {
         data: Opaque, name: *const c_char, location: *const c_char
     ) -> Opaque;
     fn global_event_context() -> Option<Events>;
-    fn talloc_named_const(parent: Opaque, len: usize, name: *const c_char) -> Opaque;
     fn talloc_get_name(memory: Opaque) -> *const c_char;
     fn talloc_parent(memory: Opaque) -> Opaque;
     fn talloc_get_size(memory: Opaque) -> usize;
-    fn _talloc_set_destructor(memory: Opaque, destructor: extern "C" fn(Opaque) -> c_int) -> ();
     fn _talloc_stackframe(location: *const c_char) -> Opaque;
     fn _talloc_free(memory: Opaque, location: *const c_char) -> c_int;
-}
-
-/// Moves `value` into a talloc child of `parent`, so that it is dropped when `parent` is freed. Returns the
-/// value's new address. Like any allocation of Rust, it aborts the process if there is not enough memory.
-///
-/// # Safety
-///
-/// `parent` is a talloc allocation.
-pub(super) unsafe fn keep<T>(parent: Opaque, value: T) -> NonNull<T> {
-    extern "C" fn destructor<T>(memory: Opaque) -> c_int {
-        // SAFETY: `keep` has written the value, and talloc calls this destructor once.
-        unsafe { memory.cast::<T>().drop_in_place() };
-        0
-    }
-    // SAFETY: talloc returns memory of this length, with the alignment of malloc.
-    unsafe {
-        let memory = NonNull::new(talloc_named_const(parent, size_of::<T>(), NAME));
-        let memory = memory.unwrap_or_else(|| std::alloc::handle_alloc_error(std::alloc::Layout::new::<T>()));
-        memory.cast::<T>().write(value);
-        _talloc_set_destructor(memory.as_ptr(), destructor::<T>);
-        memory.cast()
-    }
 }
 
 impl Events {

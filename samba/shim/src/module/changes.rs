@@ -284,7 +284,7 @@ unsafe extern "C" fn pwrite_send(
     offset: Word,
 ) -> Option<RawRequest> {
     // SAFETY: `parent` is a talloc allocation.
-    let (raw, of) = unsafe { (RawRequest::new(parent, Outcome::default())?, requests::of_operation(parent)) };
+    let ((raw, request), of) = unsafe { (requests::new_operation(parent)?, requests::of_operation(parent)) };
     // The announcement comes first. It marks the opens of all readers, so their breaks need no commits.
     let changing = begin_change(fsp, Operation::Write, of);
     break_read_leases(fsp);
@@ -293,13 +293,12 @@ unsafe extern "C" fn pwrite_send(
     // SAFETY: the caller's arguments are passed through. The write has ended when its callback runs, which
     // borrows no handle.
     unsafe {
-        let request = raw.kept();
         let write =
             vfs::smb_vfs_call_pwrite_send(handle.next(), raw.as_parent(), events, fsp, data, len, offset)?;
         write.then(move |write| {
             let mut aio = AioState::default();
             let result = vfs::smb_vfs_call_pwrite_recv(write, &mut aio);
-            requests::edit_outcome(request, |outcome| *outcome = Outcome { result, aio });
+            requests::edit_outcome(request, |outcome| (outcome.result, outcome.aio) = (result, aio));
             drop(in_flight);
             let verdict = match changing {
                 Some(changing) if Events::main() == Some(events) => changing.end_write(request),
@@ -309,7 +308,7 @@ unsafe extern "C" fn pwrite_send(
             match verdict {
                 Some(Verdict::Waits) => {}
                 Some(Verdict::Fails(error)) => requests::complete_later(request, Some(error)),
-                _ => requests::resume(request, of),
+                _ => requests::resume(request),
             }
         });
     }
@@ -324,7 +323,7 @@ unsafe extern "C" fn fsync_send(
     fsp: Fsp,
 ) -> Option<RawRequest> {
     // SAFETY: `parent` is a talloc allocation.
-    let (raw, request) = unsafe { RawRequest::new(parent, Outcome::default()).map(|raw| (raw, raw.kept()))? };
+    let (raw, request) = unsafe { requests::new_operation(parent)? };
     let known = driver::known(fsp).filter(|_| !sync::is_own());
     let file = known.and_then(|handle| driver::query(|process| process.file_of(handle)));
     // Samba's blocking sync has an event loop of its own, in which no sync of the process would end.
@@ -350,8 +349,10 @@ unsafe extern "C" fn fsync_send(
                 let result = driver::noted(sync::result_of(returned, aio.error));
                 driver::run(Event::OtherSyncEnded { file, result });
             }
-            requests::edit_outcome(request, |outcome| *outcome = Outcome { result: returned as isize, aio });
-            requests::resume(request, requests::current());
+            requests::edit_outcome(request, |outcome| {
+                (outcome.result, outcome.aio) = (returned as isize, aio)
+            });
+            requests::resume(request);
         });
     }
     Some(raw)

@@ -5,7 +5,7 @@
 //! | `driver` | passes on the events, and carries out the actions |
 //! | `view` | what the process looks up |
 //! | `requests` | the request on which Samba works, and those that are held |
-//! | `changing`, `durable`, `locks`, `stores` | the events of a change, a durable open, a LOCK and a stored record |
+//! | `changing`, `durable`, `locks`, `stores` | the events of changes, opens, locks and records |
 //! | `output`, `sockets` | the output that is held, and the calls with which `smbd` sends it |
 //! | `sync`, `syncer`, `batch`, `task` | syncs of files and directories, and the threads that run them |
 //! | `depot` | syncs of the directories of `streams_depot` |

@@ -58,6 +58,10 @@ async fn move_a_public_address(machines: &[Arc<Machine>]) {
     // Move the client back, as after maintenance.
     until_known(&cluster, &client.session).await;
     cluster.undrain(preferred).await.unwrap();
+    // A node that has not passed its checks again leaves the address to one that has.
+    for node in 0..machines.len() {
+        cluster.wait_until("a fit node", node, |status| status.nodes[preferred].can_take_over).await.unwrap();
+    }
     cluster.drain(other).await.unwrap();
     client.follow(&cluster).await;
     assert_eq!(node_with_address(&mut cluster, second, address, |_| true).await, preferred);
@@ -73,11 +77,14 @@ async fn move_a_public_address(machines: &[Arc<Machine>]) {
 
     // The address must not move back when its preferred node returns.
     machines[preferred].plug_in();
-    cluster.restart_self_fenced().await;
-    cluster
-        .wait_until("all nodes up", second, |status| status.nodes.iter().all(|node| node.up))
-        .await
-        .unwrap();
+    // As under a service manager, `smbd` starts again until its sidecar has found the others.
+    wait::until!(
+        {
+            cluster.restart_self_fenced().await;
+            cluster.status(second).await.is_ok_and(|status| status.nodes.iter().all(|node| node.up))
+        },
+        "all nodes up"
+    );
     let last = node_with_address(&mut cluster, second, address, |_| true).await;
     assert!(last != preferred && machines[last].has_address(address));
 

@@ -10,7 +10,7 @@ use shim_protocol::{Database, Record, Request};
 
 use super::view::Samba;
 use super::{batch, evictions, output, requests, stamp, syncer};
-use crate::abi::kept::Scope;
+use crate::abi::kept::{self, Scope};
 use crate::abi::smbd::{self, Conn, Fsp};
 use crate::abi::syslog::Problem;
 use crate::abi::tevent::{self, Events};
@@ -63,16 +63,8 @@ pub(crate) fn has_effects() -> bool {
 
 /// Describes a handle for an event that makes it known. The process is told when Samba frees it.
 pub(crate) fn introduce(fsp: Fsp) -> Handle {
-    struct Freed(HandleId);
-    impl Drop for Freed {
-        fn drop(&mut self) {
-            run(Event::Freed(self.0));
-        }
-    }
     let id = fsp.id();
-    if known(fsp).is_none() {
-        fsp.keep(Freed(id));
-    }
+    kept::on_free(id.0, |id| drop(run(Event::Freed(HandleId(id)))));
     Handle { id, file: fsp.base().unwrap_or(fsp).file_id(), tree: fsp.conn().id() }
 }
 
@@ -127,6 +119,7 @@ fn answer_to(call: Call) -> Answer {
         Call::Examine { handle, confirms } => {
             Fsp::of(handle, &scope).and_then(|fsp| examine(fsp, confirms)).map(Answer::Seen)
         }
+        Call::Continue => Some(Answer::Done),
         Call::Find(path) => {
             Conn::of(path.tree, &scope).and_then(|conn| internal::id_of(conn, &path.name)).map(Answer::Found)
         }

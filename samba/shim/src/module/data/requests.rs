@@ -1,16 +1,20 @@
 //! Follows the SMB2 request on which Samba works, and completes the requests that have been held.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::ffi::{CStr, c_char};
+use std::mem::ManuallyDrop;
+use std::time::Duration;
 
 use shim_core::{Errno, Kind, SmbRequest};
 
 use crate::abi::Opaque;
 use crate::abi::smbd::{self, Fsp};
 use crate::abi::status::SUCCESS;
-use crate::abi::tevent::{self, RawRequest, Request};
+use crate::abi::tevent::{self, Events, RawRequest, Request};
 use crate::abi::vfs::AioState;
 use crate::module::shares::tree_connect;
+use crate::self_fence;
 
 /// The state of an asynchronous operation of the shim's module.
 #[derive(Clone, Copy, Default)]
@@ -18,6 +22,8 @@ pub(crate) struct Outcome {
     /// The return value of the operation, which is -1 after an error.
     pub(crate) result: isize,
     pub(crate) aio: AioState,
+    /// The SMB2 request that it belongs to.
+    pub(crate) of: Option<Request>,
 }
 
 /// Why Samba may be working on a request.
@@ -25,12 +31,14 @@ pub(crate) struct Outcome {
 enum Current {
     /// It has made the request last. That holds until the function that made it has returned.
     Made(Request),
-    /// The shim is calling it back with the result of a write.
+    /// The shim is calling it back with the result of a write or a sync.
     Resumed(Request),
 }
 
 thread_local! {
     static CURRENT: Cell<Option<Current>> = const { Cell::new(None) };
+    /// The operations that the event loop has yet to complete.
+    static DUE: ManuallyDrop<RefCell<VecDeque<Request>>> = ManuallyDrop::default();
 }
 
 /// The request on which Samba certainly works. In most callbacks of its event loop, that is not known.
@@ -129,31 +137,55 @@ pub(crate) unsafe fn edit_outcome(request: Request, edit: impl FnOnce(&mut Outco
     request.raw().and_then(|raw| unsafe { raw.state::<Outcome>().as_mut() }).map(edit);
 }
 
-/// Completes an operation of the shim's module, on behalf of the SMB2 request `of`.
+/// Completes an operation of the shim's module.
 ///
 /// # Safety
 ///
-/// See [`Request::complete`].
-pub(crate) unsafe fn resume(operation: Request, of: Option<Request>) {
-    let before = CURRENT.replace(of.map(Current::Resumed));
+/// Its state is an [`Outcome`]. See also [`Request::complete`].
+pub(crate) unsafe fn resume(operation: Request) {
+    let mut of = None;
     // SAFETY: the caller upholds this function's safety contract.
-    unsafe { operation.complete(SUCCESS) };
-    CURRENT.set(before);
+    unsafe {
+        edit_outcome(operation, |outcome| of = outcome.of);
+        let before = CURRENT.replace(of.map(Current::Resumed));
+        operation.complete(SUCCESS);
+        CURRENT.set(before);
+    }
 }
 
 /// Completes a held request of SMB2, or an operation of the shim's module. Samba must not go on with it while
 /// it is in the middle of another.
 pub(crate) fn complete_later(request: Request, error: Option<Errno>) {
-    let status = match error {
-        Some(error) if request.is_of_shim() => {
-            let failed = Outcome { result: -1, aio: AioState { error, duration_ns: 0 } };
-            // SAFETY: the only requests of the shim that are held have this state.
-            unsafe { edit_outcome(request, |outcome| *outcome = failed) };
-            SUCCESS
-        }
+    fn resume_due() {
+        // SAFETY: the only requests of the shim that are held have this state. Nothing is borrowed here.
+        DUE.with(|due| due.borrow_mut().pop_front())
+            .into_iter()
+            .for_each(|operation| unsafe { resume(operation) });
+    }
+    if !request.is_of_shim() {
         // SAFETY: the function accepts any error number.
-        Some(error) => unsafe { smbd::map_nt_error_from_unix(error) },
-        None => SUCCESS,
-    };
-    request.complete_later(status);
+        return request
+            .complete_later(error.map_or(SUCCESS, |error| unsafe { smbd::map_nt_error_from_unix(error) }));
+    }
+    if let Some(error) = error {
+        // SAFETY: as above.
+        unsafe { edit_outcome(request, |outcome| (outcome.result, outcome.aio.error) = (-1, error)) };
+    }
+    DUE.with(|due| due.borrow_mut().push_back(request));
+    if !Events::main().is_some_and(|events| events.after(Duration::ZERO, resume_due)) {
+        self_fence::end_process();
+    }
+}
+
+/// Makes the request of an operation of the shim's module.
+///
+/// # Safety
+///
+/// `parent` is null or a talloc allocation.
+pub(crate) unsafe fn new_operation(parent: Opaque) -> Option<(RawRequest, Request)> {
+    // SAFETY: the caller upholds this function's safety contract.
+    unsafe {
+        let raw = RawRequest::new(parent, Outcome { of: of_operation(parent), ..Outcome::default() })?;
+        Some((raw, raw.kept()))
+    }
 }
