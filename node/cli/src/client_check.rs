@@ -7,11 +7,11 @@
 use std::collections::BTreeSet;
 
 use anyhow::Context;
-use health::check_scripts::{KINDS, PREFIX, is_optional, is_unlinked, parts};
 use proto::pb::ops::v1::{HandlesRequest, Survival};
 use serde::Serialize;
 use statedb::{Open, OpenState};
 
+use super::check_scripts::{KINDS, PREFIX, is_optional, is_unlinked, parts};
 use super::connect::Connection;
 use super::handles::why_lost;
 use super::output::{Rows, printable};

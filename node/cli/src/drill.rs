@@ -3,9 +3,10 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use health::drill::{has_worked, opens_of};
 use proto::pb::ops::v1::{
     DrainNodeRequest, DrainNodeResponse, Failover, FailoverCause, FailoverStepKind, NodeStatus,
-    RebalanceAddressesRequest, StatusResponse, UndrainNodeRequest,
+    RebalanceAddressesRequest, RecordDrillRequest, StatusResponse, UndrainNodeRequest,
 };
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
@@ -48,7 +49,7 @@ struct Drill<'a> {
 }
 
 pub(super) fn run(Arguments { one: OneNode { query, node }, wait }: &Arguments) -> anyhow::Result<()> {
-    let (id, moves, is_clean, files, is_back) = query.ask(async |sidecar| {
+    let (id, moves, has_kept_all, files, is_back) = query.ask(async |sidecar| {
         let id = names::id(node)?;
         let mut drill =
             Drill { sidecar, output: query.output, drained: Vec::new(), moves: Vec::new(), is_clean: true };
@@ -68,9 +69,13 @@ pub(super) fn run(Arguments { one: OneNode { query, node }, wait }: &Arguments) 
         }
         let files =
             if drill.moves.is_empty() { Vec::new() } else { held.compare(&Held::read(sidecar, None).await?) };
-        Ok((id, drill.moves, drill.is_clean, files, is_back))
+        let has_kept_all = drill.is_clean && client_check::have_passed(&files);
+        if has_kept_all {
+            record(sidecar, &drill.moves).await;
+        }
+        Ok((id, drill.moves, has_kept_all, files, is_back))
     })?;
-    let has_passed = is_back.is_ok() && is_clean && client_check::have_passed(&files);
+    let has_passed = is_back.is_ok() && has_kept_all;
     let last_line = match is_back {
         Ok(_) if has_passed && (*wait || !files.is_empty()) => "The drill has passed.",
         Ok(true) if has_passed => "The drill has passed: every handle has moved away and back.",
@@ -95,15 +100,24 @@ pub(super) fn run(Arguments { one: OneNode { query, node }, wait }: &Arguments) 
 }
 
 fn is_whole(moved: &Failover) -> bool {
-    moved.reclaimed == cluster::history::opens_of(moved)
+    moved.reclaimed == opens_of(moved)
 }
 
-fn has_only_lost_files_of_scripts(moved: &Failover) -> bool {
+/// Counts the closed opens that belong to a script. The script's table says whether they may be lost.
+fn closed_files_of_scripts(moved: &Failover) -> u64 {
     let closed = moved.opens.iter().filter(|open| open.margin_ms.is_none());
-    let of_scripts =
-        closed.filter(|open| open.subject.as_ref().is_some_and(|it| client_check::owns(&it.path)));
-    let accounted = moved.reclaimed + moved.waiting + of_scripts.count() as u64;
-    moved.reclaimed > 0 && accounted == cluster::history::opens_of(moved)
+    closed.filter(|open| open.subject.as_ref().is_some_and(|it| client_check::owns(&it.path))).count() as u64
+}
+
+/// Tells the cluster which handles a script did not need back, so that the status judges the moves as this
+/// command has. The drill has passed even if that fails.
+async fn record(sidecar: &Connection, moves: &[Failover]) {
+    for moved in moves.iter().filter(|moved| moved.expendable > 0) {
+        let request = RecordDrillRequest { failover: moved.id, expendable: moved.expendable };
+        if let Err(error) = sidecar.answer(sidecar.ops().record_drill(request).await) {
+            eprintln!("The status will count the script's expected losses as a failure: {error:#}");
+        }
+    }
 }
 
 fn only_scripts_lose_files(checked: &DrainNodeResponse) -> bool {
@@ -185,7 +199,9 @@ impl Drill<'_> {
                         "Some clients have not returned. An idle Linux mount returns only with SMB 3.1.1."
                     );
                 }
-                self.is_clean &= is_over && has_only_lost_files_of_scripts(&moved);
+                let expendable = closed_files_of_scripts(&moved) + if is_over { moved.waiting } else { 0 };
+                let moved = Failover { expendable, ..moved };
+                self.is_clean &= is_over && has_worked(&moved);
                 self.moves.push(moved);
                 return Ok(&self.moves[self.moves.len() - 1]);
             }

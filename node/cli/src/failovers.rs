@@ -2,7 +2,8 @@
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use cluster::history::{opens_of, unclaimed_in};
+use cluster::history::unclaimed_in;
+use health::drill::opens_of;
 use proto::convert::close_reason;
 use proto::pb::ops::v1::{
     Failover, FailoverCause, FailoverOpen, FailoverStep, FailoverStepKind, FailoversRequest,

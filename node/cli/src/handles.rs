@@ -207,6 +207,7 @@ pub(super) fn why_lost(survival: Survival) -> &'static str {
         Survival::Stale => "its cache is stale",
         Survival::Dirty => "changes are not synced",
         Survival::FixedAddress => "its client uses no public address",
+        Survival::FolderRenamed => "its folder has been renamed",
         Survival::Refused => "its rehearsal fails",
         Survival::SeveralOpens => "this Samba refuses it beside another open",
         Survival::Survives | Survival::Unspecified => "unknown",

@@ -11,6 +11,7 @@ mod activation;
 mod addresses;
 mod archive;
 mod backup;
+mod check_scripts;
 mod client_check;
 mod close_reasons;
 mod config;

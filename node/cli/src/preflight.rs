@@ -7,10 +7,10 @@ use anyhow::ensure;
 use clap::Args;
 use daemon::setup::inspection::Inspection;
 use health::facts::{Difference, compare};
+use health::{Effect, Topic};
 use proto::pb::join::v1::Preview;
 use smb_service::config::SambaConfig;
 use smb_service::installation::SHIM;
-use support::health_warning::{Effect, Topic};
 
 use super::findings::{Findings, Grade, text};
 use super::output::print;

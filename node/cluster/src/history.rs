@@ -17,6 +17,7 @@ mod tests;
 
 use std::collections::BTreeSet;
 
+use health::drill::opens_of;
 use proto::pb::ops::v1::{
     Failover, FailoverCause as Cause, FailoverOpen, FailoverStepKind as StepKind, Sample,
 };
@@ -27,7 +28,7 @@ use statedb::{
     ObservationKind, Owner, Request, ShareName, Silence, State, StorageState, Transition, TransitionKind,
 };
 
-pub use self::failover::{OpenResult, opens_of, unclaimed_in};
+pub use self::failover::{OpenResult, unclaimed_in};
 use self::failover::{described, is_complete, is_disconnecting, note_step, note_transition, summary};
 use self::rows::Rows;
 
@@ -129,22 +130,10 @@ impl ReplicatedHistory {
         self.failovers.get(id).map(|failover| Failover { opens: failover.opens.clone(), ..summary(failover) })
     }
 
-    /// The opens that [`Self::failover`] lists.
-    #[must_use]
-    pub fn opens_in(&self, id: u64) -> &[FailoverOpen] {
-        self.failovers.get(id).map_or(&[], |failover| &failover.opens)
-    }
-
     /// If an open is waiting for its client, returns the id of the failover that disconnected it.
     #[must_use]
     pub fn failover_of(&self, open: DurableFileId) -> Option<u64> {
         self.waiting.get(open.0 % WAITING_ROWS)?.failovers.get(&open.0).copied()
-    }
-
-    /// The opens that wait for their clients in the failover `id`. The call visits all waiting opens.
-    pub fn waiting_in(&self, id: u64) -> impl Iterator<Item = DurableFileId> {
-        let all = self.waiting.values().flat_map(|row| &row.failovers);
-        all.filter(move |(_, failover)| **failover == id).map(|(open, _)| DurableFileId(*open))
     }
 
     /// Returns the most recent history record which says that the cluster closed `open`, or `None` if no such
@@ -505,6 +494,7 @@ impl ReplicatedHistory {
             ObservationKind::Placed { orphans } => (StepKind::Placed, *orphans),
             ObservationKind::Admitted => (StepKind::Admitted, 0),
             ObservationKind::NeverDurable { opens } => return failover.never_durable = *opens,
+            ObservationKind::Expendable { opens } => return failover.expendable = *opens,
         };
         note_step(failover, kind, self.position.unix_ms, Some(*node), opens);
     }

@@ -18,7 +18,7 @@ use futures::stream::FuturesUnordered;
 use proto::pb::join::v1::Expired;
 use statedb::NodeId;
 use tokio::time::sleep;
-use tracing::info;
+use tracing::{info, warn};
 
 use crate::net::access::{CertificateName, Role};
 use crate::net::pki::Authority;
@@ -48,7 +48,11 @@ pub async fn run(transport: Transport, raft: Arc<RaftNode>) {
             let is_renewed = renew_if_expired(tls.dir(), &peers).await.is_ok();
             failure.take_if(|_| is_renewed);
         }
-        tls.renewal_failure.set(failure.map(|error| format!("automatic renewal fails: {error:#}")));
+        let failure = failure.map(|error| format!("automatic renewal fails: {error:#}"));
+        let before = std::mem::replace(&mut *tls.renewal_failure.lock(), failure.clone());
+        if let Some(failure) = failure.filter(|failure| before.as_ref() != Some(failure)) {
+            warn!("{failure}");
+        }
     }
 }
 

@@ -1,15 +1,9 @@
 //! The node's API for operators, monitoring, and SMB servers without a shim.
 
-pub(crate) mod authority;
-pub(crate) mod evidence;
-pub(crate) mod exchange;
-pub(crate) mod firewall;
+mod evidence;
 pub mod http;
-pub(crate) mod key;
-pub(crate) mod parts;
-mod privacy;
+mod metrics;
+pub(crate) mod privacy;
 pub(crate) mod readiness;
-pub(crate) mod remediate;
-pub(crate) mod reports;
+mod report;
 pub mod rpc;
-mod takeovers;

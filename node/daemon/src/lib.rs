@@ -8,9 +8,11 @@ pub mod config;
 mod files;
 mod listening;
 pub mod node_file;
+mod parts;
 pub mod placements;
 pub mod setup;
 mod storage_context;
+mod tasks;
 pub mod telemetry;
 
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
@@ -30,6 +32,8 @@ use cluster::raft::{LogLimits, PeerRequestHandler, RaftNode, RaftNodeConfig, Raf
 use cluster::renewal;
 use cluster::replica::Replica;
 use cluster::service_lease::ServiceLease;
+use health::Observations;
+use health::reports::Reports;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use proto::WireError;
 use proto::pb::ops::v1::ops_client::OpsClient;
@@ -44,14 +48,14 @@ use smb_service::process::processes::Processes;
 use smb_service::service::{self, SmbService};
 use statedb::{ClusterVersion, DurableFileId, FileKey, NodeId, Owner};
 use steering::dfs;
+use steering::idle_clients::IdleClients;
 use steering::public_addresses::{self, ClusterAddresses, KnownAddresses, OwnAddresses};
 use storage::Storage;
 use support::config::is_loopback;
-use support::health_warning::HealthWarning;
 use support::log_queue::LOG;
 use support::os;
 use support::ports::Ports;
-use support::tasks::{self, spawn_lasting, spawn_until};
+use support::tasks::{spawn, spawn_lasting, spawn_until};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -59,13 +63,13 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::{Endpoint, Server};
 use tracing::{debug, info, warn};
 
-use crate::api::parts::Parts;
-use crate::api::reports::Reports;
 use crate::api::rpc::events::EventService;
 use crate::api::rpc::handles::HandleService;
 use crate::api::rpc::ops::OpsService;
-use crate::api::{exchange, http, key, readiness, remediate, rpc};
+use crate::api::{http, readiness, rpc};
 use crate::config::Config;
+use crate::parts::{Exchange, Parts};
+use crate::tasks::{authority, checks, exchange, key, network, remediate};
 
 static VERSION: OnceLock<String> = OnceLock::new();
 
@@ -170,7 +174,7 @@ pub fn run_clusterd(config: &Config) -> anyhow::Result<()> {
         };
         let server = clusterd::Server::run(node, key, paths, version, network);
         // Spawn the server as a task, so that it is scheduled right after the task that wakes it.
-        tasks::spawn("clusterd", server).await?
+        spawn("clusterd", server).await?
     });
     runtime.shutdown_background();
     Err(error)
@@ -233,7 +237,7 @@ async fn run_until_stopped(
     let addresses = KnownAddresses::load(&config.node.data_dir, &config.cluster.public_addresses);
     let kept_addresses = resumed.map(|_| {
         let list = Arc::clone(&addresses.entries);
-        tasks::spawn("keep-addresses", public_addresses::keep(list, Arc::clone(&lease)))
+        spawn("keep-addresses", public_addresses::keep(list, Arc::clone(&lease)))
     });
     // An `smbd` that is starting waits for the list, and Raft may need long to start.
     if let Some(samba) = config.samba.as_ref().filter(|_| resumed.is_none()) {
@@ -241,8 +245,7 @@ async fn run_until_stopped(
     }
     let parts = Arc::new(start_parts(config, transport, lease, addresses, newest_version).await?);
     let stop = CancellationToken::new();
-    parts.start_survey(&stop);
-    key::watch(&parts, &stop);
+    checks::start(&parts, &stop);
     let point = attach_point(&parts, resumed, &stop)?;
     let servers = serve_grpc(&parts, listener, &point, &stop).await?;
     if let Some(listener) = http_listener {
@@ -256,7 +259,7 @@ async fn run_until_stopped(
         biased;
         // Check Raft first: its failure also ends some tasks, and is the root cause to report.
         failure = parts.raft.health.failed() => Err(anyhow!(failure).context("this node cannot continue")),
-        failure = tasks::failed() => Err(failure.context("this node cannot continue")),
+        failure = support::tasks::failed() => Err(failure.context("this node cannot continue")),
         _ = terminate.recv() => Ok(Ended::BySignal("SIGTERM")),
         _ = interrupt.recv() => Ok(Ended::BySignal("SIGINT")),
         saved = parts.raft.forced_quorum.next_generation() => {
@@ -291,7 +294,7 @@ fn resume_lease(config: &Config, lease: &Arc<ServiceLease>) -> anyhow::Result<Op
     };
     if let Some(ended) = Arc::new(Processes::new(main_process)).watch(main_process)? {
         let lease = Arc::clone(lease);
-        tasks::spawn("resumed-service", async move {
+        spawn("resumed-service", async move {
             ended.await;
             lease.end(owner);
         });
@@ -335,7 +338,13 @@ async fn start_parts(
     .with_context(|| format!("cannot start on {}", config.node.data_dir.display()))?;
     raft.watch_disk_space();
     let replica = Replica::of(&raft).with_authenticator(key::authenticator(&config));
-    let addresses = Arc::new(ClusterAddresses::new(addresses, config.samba.is_some(), replica.clone()));
+    let observations = Arc::<Observations>::default();
+    let addresses = Arc::new(ClusterAddresses::new(
+        addresses,
+        config.samba.is_some(),
+        replica.clone(),
+        Arc::clone(&observations),
+    ));
     addresses.accept();
     let clusterd = config
         .clusterd()
@@ -362,7 +371,14 @@ async fn start_parts(
         has_volume: storage.iter().any(|it| !it.volumes.is_empty()).then(watch::Sender::default),
         orders_writes: config.storage.as_ref().is_some_and(|storage| storage.kind.orders_writes()),
         storage_mounts: config.storage.iter().flat_map(|storage| storage.mounts.clone()).collect(),
-        ..service::Context::new(replica, lease, history, config.node.hooks_dir.clone(), &config.node.data_dir)
+        ..service::Context::new(
+            replica,
+            lease,
+            history,
+            observations,
+            config.node.hooks_dir.clone(),
+            &config.node.data_dir,
+        )
     };
     let smb_service = Arc::new(OnceLock::new());
     let memory_dir = config.node.memory_dir.as_ref().unwrap_or(&config.node.data_dir);
@@ -375,20 +391,17 @@ async fn start_parts(
             memory_dir,
             storage_context::new(&smbd, &smb_service),
         ),
+        idle_clients: Arc::new(IdleClients::new(Arc::clone(&smbd.observations))),
         smbd,
         config,
         started_at: Instant::now(),
         transport,
         raft,
         smb_service,
-        idle_clients: Arc::default(),
         addresses,
         own_addresses: Arc::new(own_addresses),
-        dfs_warning: HealthWarning::default(),
-        placements_warning: HealthWarning::default(),
-        untried_addresses: HealthWarning::default(),
-        disk_space: Arc::default(),
         reports: Reports::default(),
+        exchange: Exchange::default(),
     })
 }
 
@@ -409,7 +422,7 @@ fn attach_point(
         match resumed {
             Some(owner) => {
                 let point = point.clone();
-                tasks::spawn("expect-smb-server", async move { point.expect_back(owner).await });
+                spawn("expect-smb-server", async move { point.expect_back(owner).await });
             }
             None => lease.unbind(),
         }
@@ -471,7 +484,7 @@ async fn serve_grpc(
 /// Starts the long-running tasks that every node has, with or without Samba.
 fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     let raft = &parts.raft;
-    let service::Context { replica, lease, history, hooks, survey, checks, .. } = parts.smbd.clone();
+    let service::Context { replica, lease, history, hooks, .. } = parts.smbd.clone();
     spawn_until(stop, "leader-tasks", leader_tasks::DueWork::new(raft).run());
     spawn_until(stop, "canaries", Arc::clone(&raft.canaries).run());
     spawn_until(stop, "leader-follows-load", leader_tasks::LeaderPlacement::new(raft).follow_load());
@@ -481,10 +494,11 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
         leader_tasks::LeaderPlacement::new(raft).hand_over_while_unsuitable(),
     );
     spawn_until(stop, "reports", exchange::run(Arc::clone(parts)));
+    spawn_until(stop, "network", network::run(Arc::clone(parts)));
     spawn_until(stop, "remediation", remediate::run(Arc::clone(parts)));
     spawn_until(stop, "certificate-renewal", renewal::run(parts.transport.clone(), Arc::clone(raft)));
-    spawn_until(stop, "authority", api::authority::run(Arc::clone(parts)));
-    spawn_until(stop, "monitor-hooks", Arc::clone(&hooks).monitor(survey, checks));
+    spawn_until(stop, "authority", authority::run(Arc::clone(parts)));
+    spawn_until(stop, "monitor-hooks", Arc::clone(&hooks).monitor());
     spawn_lasting("node-hooks", hooks.follow_nodes(stop.clone()));
     spawn_until(stop, "address-list", Arc::clone(&parts.addresses).run(parts.config.node.data_dir.clone()));
     if let Some(samba) = &parts.config.samba {
@@ -552,8 +566,8 @@ async fn serve_smb(parts: &Arc<Parts>, point: &AttachPoint, stop: &CancellationT
     if let Err(error) = catch_up(parts, stop).await {
         return error;
     }
-    if let service::Context { clusterd: Some(clusterd), lease, survey, .. } = parts.smbd.clone() {
-        let serve = async move { clusterd.run(&lease, &survey).await };
+    if let service::Context { clusterd: Some(clusterd), lease, observations, .. } = parts.smbd.clone() {
+        let serve = async move { clusterd.run(&lease, &observations).await };
         spawn_until(stop, "clusterd", serve);
     }
     let Config { node, storage, .. } = &*parts.config;
@@ -569,7 +583,7 @@ async fn serve_smb(parts: &Arc<Parts>, point: &AttachPoint, stop: &CancellationT
     };
     if let Some(source) = samba.dfs_source(parts.config.node.id) {
         let parts = Arc::clone(parts);
-        let links = async move { dfs::run(source, &parts.smbd.replica, &parts.dfs_warning).await };
+        let links = async move { dfs::run(source, &parts.smbd.replica, &parts.smbd.observations).await };
         spawn_until(stop, "dfs", links);
     }
     // Ignore the result: the cell is set nowhere else, so this call cannot fail.

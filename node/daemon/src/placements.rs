@@ -9,6 +9,7 @@ use std::{fs, io};
 
 use anyhow::{Context, bail};
 use cluster::replica::Replica;
+use health::{Check, Found, Topic};
 use prost::Message;
 use proto::pb::storage::v1 as pb;
 use statedb::{Command, Outcome, Placement, PlacementChange, State};
@@ -16,8 +17,8 @@ use support::os;
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::api::parts::Parts;
 use crate::files::{Readers, write};
+use crate::parts::Parts;
 
 /// The name of the file in the data directory. It has a `PlacementChange::Restore`, and then its CRC-32.
 pub const FILE: &str = "placements";
@@ -66,9 +67,10 @@ pub(crate) async fn keep(parts: Arc<Parts>) {
         let path = parts.config.node.data_dir.join(FILE);
         let restore = PlacementChange::Restore { placements: placements.clone() };
         let result = os::run_blocking(move || save(path, &restore)).await;
-        parts.placements_warning.set(result.as_ref().err().map(|error| {
+        let failure = result.as_ref().err().map(|error| {
             format!("after `quorum force` here, it would not know which copies are current: {error:#}")
-        }));
+        });
+        parts.smbd.observations.set(Check::Placements, Found::texts(Topic::Copy, failure));
         match result {
             Ok(()) => saved = Some(placements),
             Err(error) => {

@@ -5,12 +5,12 @@ use std::sync::{Arc, OnceLock};
 
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
+use health::probe::{Demand, Probe};
 use samba::config::ShareSection;
 use smb_service::service::{self, SmbService};
 use statedb::Owner;
 use storage::config::RootsInUse;
 use storage::context::{Context, SmbServer};
-use support::checks::{Demand, Probe};
 
 /// Builds the `Context` that the `storage` crate needs. The cell `service` is filled later, once Samba's
 /// configuration has been read.
@@ -18,8 +18,7 @@ pub(crate) fn new(context: &service::Context, service: &Arc<OnceLock<Arc<SmbServ
     Context {
         replica: context.replica.clone(),
         lease: Arc::clone(&context.lease),
-        survey: Arc::clone(&context.survey),
-        checks: Arc::clone(&context.checks),
+        observations: Arc::clone(&context.observations),
         storage_ids: context.storage_ids.clone(),
         has_volume: context.has_volume.clone().unwrap_or_default(),
         client_wait_max: smb_service::HELD_MAX,
@@ -70,10 +69,10 @@ impl SmbServer for LocalSamba {
     }
 
     fn demands(&self) -> BoxStream<'static, BTreeMap<Probe, Demand>> {
-        Box::pin(stream::unfold(self.context.rehearsals.own.subscribe(), |mut results| async move {
-            results.changed().await.ok()?;
-            let demand = results.borrow_and_update().demand.clone();
-            Some((demand, results))
+        Box::pin(stream::unfold(self.context.demands.of_storage.subscribe(), |mut changes| async move {
+            changes.changed().await.ok()?;
+            let demand = changes.borrow_and_update().clone();
+            Some((demand, changes))
         }))
     }
 

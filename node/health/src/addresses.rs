@@ -1,10 +1,11 @@
 //! What follows from clients that do not use the public address of their share.
 
-use proto::pb::ops::v1::{Finding, NodeReport, NodeStatus};
+use proto::pb::ops::v1::{Finding, NodeReport};
 use statedb::Site;
-use support::health_warning::Topic;
 
-use crate::{Address, Evidence, has_samba};
+use crate::evidence::{Address, Evidence};
+use crate::node::Node;
+use crate::topic::Topic;
 
 impl Evidence<'_> {
     /// The public addresses through which clients reach a share.
@@ -19,7 +20,7 @@ impl Evidence<'_> {
     }
 
     /// A public address that refuses the clients of a share, and the other node that serves the share.
-    pub(crate) fn refusing_address(&self, share: &str) -> Option<(&Address, &NodeStatus)> {
+    pub(crate) fn refusing_address(&self, share: &str) -> Option<(&Address, &Node)> {
         let owner = self.serving.get(share).filter(|_| self.current_site(share) == Site::MAIN)?;
         let serving = self.nodes.iter().find(|node| node.node_id == owner.node_id)?;
         // A move assigns a share to a node before any client uses it there.
@@ -40,7 +41,7 @@ impl Evidence<'_> {
 
 /// Returns a finding if the clients of `node` may or may not reach another node. If no address is known to
 /// move, a fixed one is in doubt too, because it may be behind a load balancer.
-pub(crate) fn unverified(node: &NodeStatus, all: &[NodeStatus]) -> Option<Finding> {
+pub(crate) fn unverified(node: &Node, all: &[Node]) -> Option<Finding> {
     let report = node.report.as_ref().filter(|_| !node.is_remote)?;
     let mut reports = all.iter().filter(|node| !node.is_remote).filter_map(|node| node.report.as_ref());
     let is_in_doubt = report.has_clients_at_unknown_addresses
@@ -57,9 +58,9 @@ pub(crate) fn unverified(node: &NodeStatus, all: &[NodeStatus]) -> Option<Findin
 }
 
 /// An address that another program gives to `node`, and to none of the other servers in service.
-fn address_without_successor<'a>(node: &'a NodeStatus, all: &[NodeStatus]) -> Option<&'a String> {
+fn address_without_successor<'a>(node: &'a Node, all: &[Node]) -> Option<&'a String> {
     let may_succeed =
-        |it: &&NodeStatus| it.node_id != node.node_id && has_samba(it) && !it.is_remote && it.drain.is_none();
+        |it: &&Node| it.node_id != node.node_id && it.has_samba() && !it.is_remote && it.drain.is_none();
     let others = Vec::from_iter(all.iter().filter(may_succeed).flat_map(|it| &it.report));
     let knows = |other: &NodeReport, address| match other.managed_addresses.is_empty() {
         true => other.has_moving_addresses,
@@ -73,7 +74,7 @@ fn address_without_successor<'a>(node: &'a NodeStatus, all: &[NodeStatus]) -> Op
 /// The findings about clients that are known to use the wrong address.
 pub(crate) fn findings(evidence: &Evidence<'_>) -> Vec<Finding> {
     let refusing = evidence.serving.keys().filter_map(|share| {
-        let (Address { address, .. }, NodeStatus { node_id, .. }) = evidence.refusing_address(share)?;
+        let (Address { address, .. }, Node { node_id, .. }) = evidence.refusing_address(share)?;
         let text = format!(
             "the public address {address} refuses the clients of share {share}, because node {node_id} serves the share at another address: drain that node, and lead its clients to {address}"
         );

@@ -2,9 +2,9 @@
 
 use proto::pb::ops::v1::{Finding, Level, Service, ShareStatus};
 use statedb::{Job, JobKind, JobStep, Placement, Site};
-use support::health_warning::Topic;
 
-use crate::Evidence;
+use crate::evidence::Evidence;
+use crate::topic::Topic;
 
 /// The age from which a delayed copy is a warning. A daily schedule stays below it.
 const COPY_AGE_MAX_MS: u64 = 36 * 60 * 60 * 1000;

@@ -33,6 +33,7 @@ impl Draft {
             && other.needs_prefix
             && self.finding.id == other.finding.id
             && self.finding.level == other.finding.level
+            && self.finding.is_doubt == other.finding.is_doubt
             && self.finding.shares == other.finding.shares
             && self.finding.text == other.finding.text
     }

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use proto::pb::ops::v1::{Finding, NodeStatus, Obligation};
-use support::checks::Probe;
-use support::health_warning::{Effect, Topic};
+use proto::pb::ops::v1::{Finding, Obligation};
 
 use crate::findings::without_consequences;
-use crate::{Verdict, concerns, has_samba, is_file_server, majority};
+use crate::fitness::Judged;
+use crate::node::Node;
+use crate::probe::Probe;
+use crate::topic::{Effect, Topic};
+use crate::verdict::Verdict;
 
 /// The warning that a drain gives if no running `smbd` could take over the clients. That is the case if every
 /// node that could take over is a standby without a running `smbd`.
@@ -46,16 +48,17 @@ impl Checks {
     pub fn of(verdict: &Verdict, drained: u64, losses: Losses) -> Self {
         let mut checks = Self::default();
         let nodes = &verdict.nodes;
-        let others: Vec<_> = nodes.iter().filter(|node| node.node_id != drained && node.votes).collect();
-        if others.len() < majority(nodes) {
+        let others: Vec<_> =
+            nodes.iter().filter(|node| node.node_id != drained && node.fitness.votes).collect();
+        if others.len() < verdict.majority {
             checks.warnings.push(format!(
                 "if node {drained} is stopped, no quorum is left: only {} of {} nodes are healthy without it; start the others first",
                 others.len(),
                 nodes.len()
             ));
         }
-        let unknown = NodeStatus { node_id: drained, ..NodeStatus::default() };
-        let source = nodes.iter().find(|node| node.node_id == drained).unwrap_or(&unknown);
+        let unknown = Judged { node: Node { node_id: drained, ..Node::default() }, ..Judged::default() };
+        let source = verdict.node(drained).unwrap_or(&unknown);
         checks.add_losses(source, losses);
         if !source.is_remote {
             checks.add_targets(verdict, source, &others);
@@ -69,7 +72,7 @@ impl Checks {
         checks
     }
 
-    fn add_losses(&mut self, source: &NodeStatus, losses: Losses) {
+    fn add_losses(&mut self, source: &Judged, losses: Losses) {
         let id = source.node_id;
         match losses.non_durable {
             // A slow node misses heartbeats now and then, without being declared down.
@@ -80,7 +83,7 @@ impl Checks {
                 self.warnings.push(format!("{number} of its handles are not durable: {ARE_LOST}"));
             }
             // A warning would prevent the drain, and nodes are often drained precisely because they are slow.
-            None if source.report.is_none() || has_samba(source) => self.notes.push(format!(
+            None if source.report.is_none() || source.has_samba() => self.notes.push(format!(
                 "node {id} has not said in time which of its handles are not durable: their clients lose them"
             )),
             _ => {}
@@ -92,43 +95,46 @@ impl Checks {
         }
     }
 
-    fn add_targets(&mut self, verdict: &Verdict, source: &NodeStatus, others: &[&NodeStatus]) {
+    fn add_targets(&mut self, verdict: &Verdict, source: &Judged, others: &[&Judged]) {
         let others = Vec::from_iter(others.iter().copied().filter(|node| node.drain.is_none()));
         let used = shares_in_use(verdict, source);
         let is_idle = used.is_empty() && source.public_addresses.is_empty();
-        let harms = |found: &Finding, target: &NodeStatus| {
+        let harms = |found: &Finding, target: &Judged| {
             let is_used = found.shares.is_empty()
-                || !target.is_ready
+                || !target.fitness.is_ready
                 || found.shares.iter().any(|share| used.contains(share));
-            concerns(found, target)
-                && is_file_server(target)
+            target.is_concerned_by(found)
+                && target.is_file_server()
                 && !target.is_remote
                 && !is_idle
                 && is_used
                 && is_worse(found, source)
         };
-        let is_sound = |target: &&NodeStatus| {
-            is_file_server(target)
+        let is_sound = |target: &&Judged| {
+            target.is_file_server()
                 && !target.is_remote
                 && (target.up || !verdict.needs_smbd)
                 && !target.is_unhealthy
-                && (target.is_ready || !source.is_ready)
+                && (target.fitness.is_ready || !source.fitness.is_ready)
                 && !verdict.all_findings.iter().chain(&verdict.findings).any(|found| harms(found, target))
         };
         let sound = Vec::from_iter(others.iter().copied().filter(is_sound));
         // A node that cannot take over leaves a public address to one that can.
-        let are_steered = verdict.steers_clients && sound.iter().any(|node| node.up && node.can_take_over);
+        let are_steered =
+            verdict.steers_clients && sound.iter().any(|node| node.up && node.fitness.can_take_over);
         let unverified = verdict.findings.iter().filter(|found| Topic::Unverified.is_of(found));
         let mut obstacles = Vec::from_iter(verdict.all_findings.iter().chain(unverified).cloned());
         let risks_quorum = |found: &Finding| Effect::of(found).refutes(&[Obligation::Quorum]);
         obstacles.retain(|found| {
-            others.iter().any(|node| harms(found, node) || (concerns(found, node) && risks_quorum(found)))
+            others
+                .iter()
+                .any(|node| harms(found, node) || (node.is_concerned_by(found) && risks_quorum(found)))
         });
         let is_odd = |found: &&Finding| {
             let is_used = found.shares.is_empty() || found.shares.iter().any(|share| used.contains(share));
             source.opens > 0
                 && is_used
-                && concerns(found, source)
+                && source.is_concerned_by(found)
                 && Effect::of(found).refutes(&[Obligation::Match])
         };
         // The other nodes agree with each other, but the handles were opened on this one.
@@ -146,23 +152,23 @@ impl Checks {
         } else if !sound.iter().any(|node| node.up) {
             self.warnings.push(NO_RUNNING_TARGET.to_owned());
         }
-        let takes_clients = |node: &&&NodeStatus| node.can_take_over || !are_steered;
+        let takes_clients = |node: &&&Judged| node.fitness.can_take_over || !are_steered;
         self.targets = sound.iter().filter(takes_clients).map(|node| node.node_id).collect();
     }
 }
 
 /// Whether a finding about another node makes that node worse than `source` for the clients of `source`.
-fn is_worse(found: &Finding, source: &NodeStatus) -> bool {
+fn is_worse(found: &Finding, source: &Judged) -> bool {
     match Effect::of(found) {
         // The clients suffer from these only when they move, even if both nodes have them.
         effect if effect.refutes(TO_ARRIVE) => true,
-        Effect::Refutes(_) => !concerns(found, source),
+        Effect::Refutes(_) => !source.is_concerned_by(found),
         _ => Topic::Unverified.is_of(found),
     }
 }
 
 /// The shares in which `node` has clients. If that is unknown, these are all shares.
-fn shares_in_use(verdict: &Verdict, node: &NodeStatus) -> BTreeSet<String> {
+fn shares_in_use(verdict: &Verdict, node: &Judged) -> BTreeSet<String> {
     let report = node.report.as_ref();
     let checks = report.iter().flat_map(|report| &report.checks).filter(|check| check.is_in_use);
     let entered = checks.filter_map(|check| match Probe::named(&check.probe)? {

@@ -1,66 +1,44 @@
-//! Decides which failovers and drains of the history have worked.
+//! The one rule for whether a drill or a failover has worked. `holdfast drill` and the status both use it.
 
-use cluster::history::{ReplicatedHistory, opens_of};
-use health::check_scripts;
-use proto::pb::ops::v1 as pb;
-use statedb::{DurableFileId, State};
+use proto::pb::ops::v1::{Failover, FailoverStepKind};
 
-/// Whether each handle of a failover has come back, apart from those that a check script may lose anywhere.
-/// `opens` are those that the history lists for it. `waiting_in_vain` counts the waiting handles that a
-/// script never asks for.
-fn has_worked(failover: &pb::Failover, opens: &[pb::FailoverOpen], waiting_in_vain: u64) -> bool {
-    failover.waiting == waiting_in_vain && !has_lost_handles(failover, opens)
+use crate::node::Node;
+
+/// The total number of opens that a failover has affected, whatever their outcome.
+#[must_use]
+pub fn opens_of(failover: &Failover) -> u64 {
+    let Failover { waiting, reclaimed, expired, purged, refused, not_durable, .. } = *failover;
+    [waiting, reclaimed, expired, purged, refused, not_durable].into_iter().fold(0, u64::saturating_add)
 }
 
-/// Whether a handle of a failover was closed before it came back. It does not matter whether its client has
-/// asked for it: a client that cannot reach the new node never asks.
-fn has_lost_handles(failover: &pb::Failover, opens: &[pb::FailoverOpen]) -> bool {
-    let is_excused = |open: &&pb::FailoverOpen| {
-        let kind = open.subject.as_ref().and_then(|it| check_scripts::parts(&it.path)).map(|(_, kind)| kind);
-        // A client does not ask for a handle that it was just opening or closing.
-        let is_abandoned = kind == Some(check_scripts::COPIES) && !open.is_lost;
-        open.margin_ms.is_none() && (is_abandoned || kind.is_some_and(check_scripts::is_optional))
-    };
-    let excused = opens.iter().filter(is_excused).count() as u64;
-    failover.reclaimed + failover.waiting + excused < opens_of(failover)
+/// Whether each handle has come back, apart from those that a drill has declared expendable. It does not
+/// matter whether a client has asked for a lost one: a client that cannot reach the new node never asks.
+#[must_use]
+pub fn has_worked(failover: &Failover) -> bool {
+    failover.reclaimed > 0 && missing(failover) == 0
 }
 
-/// The waiting opens of each failover that a check script has taken part in. A script leaves at most one.
-pub(super) fn waiting_beside_scripts(history: &ReplicatedHistory) -> Vec<(u64, DurableFileId)> {
-    let of_script = |open: &&pb::FailoverOpen| {
-        open.subject.as_ref().is_some_and(|it| check_scripts::parts(&it.path).is_some())
-    };
-    let may_be_over = |failover: &pb::Failover| {
-        failover.waiting > 0
-            && failover.waiting <= history.opens_in(failover.id).iter().filter(of_script).count() as u64
-    };
-    let failovers = history.failovers().filter(may_be_over);
-    failovers
-        .flat_map(|failover| history.waiting_in(failover.id).map(move |open| (failover.id, open)))
-        .collect()
+/// Whether the failover cannot work any more, even if all handles that still wait come back.
+fn has_lost_handles(failover: &Failover) -> bool {
+    missing(failover) > failover.waiting
 }
 
-/// For each of the `waiting` opens that its script never asks for, the id of its failover.
-pub(super) fn in_vain(waiting: &[(u64, DurableFileId)], state: &State) -> Vec<u64> {
-    let is_unlinked = |id| state.open(id).is_some_and(check_scripts::is_unlinked);
-    waiting.iter().filter(|(_, open)| is_unlinked(*open)).map(|(failover, _)| *failover).collect()
+fn missing(failover: &Failover) -> u64 {
+    opens_of(failover).saturating_sub(failover.reclaimed.saturating_add(failover.expendable))
 }
 
-/// Sets `took_over_unix_ms` and `lost_handles_unix_ms` of `nodes`. `in_vain` is the result of [`in_vain`].
-pub(super) fn fill_in(
-    nodes: &mut [pb::NodeStatus],
-    failovers: &[pb::Failover],
-    history: &ReplicatedHistory,
-    in_vain: &[u64],
-) {
+/// Sets `took_over_unix_ms` and `lost_handles_unix_ms` of `nodes`.
+pub fn fill_in(nodes: &mut [Node], failovers: &[Failover]) {
     for failover in failovers {
-        let (from, opens) = (failover.died.unwrap_or_default().node_id, history.opens_in(failover.id));
-        if has_worked(failover, opens, in_vain.iter().filter(|id| **id == failover.id).count() as u64) {
-            for step in failover.steps.iter().filter(|it| it.kind() == pb::FailoverStepKind::LastReclaimed) {
-                let to = nodes.iter_mut().filter(|it| Some(it.node_id) == step.node_id && it.node_id != from);
-                to.for_each(|to| to.took_over_unix_ms = to.took_over_unix_ms.max(Some(step.unix_ms)));
+        let from = failover.died.unwrap_or_default().node_id;
+        if has_worked(failover) {
+            for step in failover.steps.iter().filter(|step| step.kind() == FailoverStepKind::LastReclaimed) {
+                for to in nodes.iter_mut().filter(|to| Some(to.node_id) == step.node_id && to.node_id != from)
+                {
+                    to.took_over_unix_ms = to.took_over_unix_ms.max(Some(step.unix_ms));
+                }
             }
-        } else if has_lost_handles(failover, opens)
+        } else if has_lost_handles(failover)
             && let Some(node) = nodes.iter_mut().find(|node| node.node_id == from)
         {
             let ended_at = failover.steps.last().map(|step| step.unix_ms);
@@ -71,34 +49,36 @@ pub(super) fn fill_in(
 
 #[cfg(test)]
 mod tests {
+    use proto::pb::ops::v1::FailoverStep;
+    use proto::pb::smb::v1::Owner;
+
     use super::*;
 
-    fn of_script(kind: &str, margin_ms: Option<u64>) -> pb::FailoverOpen {
-        let path = format!("{}7/{kind}/file", check_scripts::PREFIX);
-        let subject = proto::pb::events::v1::Subject { path, ..<_>::default() };
-        pb::FailoverOpen { subject: Some(subject), margin_ms, ..<_>::default() }
+    /// Whether node 2 counts as having taken over, and whether node 1 counts as having lost handles.
+    fn result_of(failover: Failover) -> (bool, bool) {
+        let kind = FailoverStepKind::LastReclaimed.into();
+        let steps = vec![FailoverStep { kind, unix_ms: 7, node_id: Some(2), opens: 1 }];
+        let died = Some(Owner { node_id: 1, incarnation: 1 });
+        let mut nodes = [1, 2].map(|node_id| Node { node_id, ..Node::default() });
+        fill_in(&mut nodes, &[Failover { steps, died, ..failover }]);
+        (nodes[1].took_over_unix_ms.is_some(), nodes[0].lost_handles_unix_ms.is_some())
     }
 
     #[test]
-    fn a_drill_counts_although_the_script_has_abandoned_a_copy() {
-        let failover = pb::Failover { reclaimed: 1, refused: 1, lost: 1, expired: 1, ..<_>::default() };
-        let with_closed = |closed| {
-            has_worked(&failover, &[of_script("twice", None), closed, of_script("idle", Some(1))], 0)
-        };
-        assert!(with_closed(of_script("copies", None)));
-        assert!(!with_closed(pb::FailoverOpen { is_lost: true, ..of_script("copies", None) }));
-        assert!(!with_closed(of_script("locked", None)));
-    }
-
-    #[test]
-    fn a_failover_has_not_worked_if_a_client_never_comes_back() {
-        let one = pb::Failover { reclaimed: 1, ..<_>::default() };
-        let opens = [of_script("idle", Some(1))];
-        assert!(has_worked(&one, &opens, 0));
-        assert!(!has_worked(&pb::Failover { expired: 1, ..one.clone() }, &opens, 0));
-        assert!(!has_worked(&pb::Failover { purged: 1, ..one.clone() }, &opens, 0));
-        let waiting = pb::Failover { waiting: 1, ..one };
-        assert!(!has_worked(&waiting, &opens, 0));
-        assert!(has_worked(&waiting, &opens, 1), "the script has unlinked that file");
+    fn a_failover_has_worked_only_if_each_handle_is_back_or_expendable() {
+        let [worked, open, lost] = [(true, false), (false, false), (false, true)];
+        let one = || Failover { reclaimed: 1, ..Failover::default() };
+        for (failover, expected) in [
+            (one(), worked),
+            (Failover::default(), open),
+            (Failover { expired: 1, ..one() }, lost),
+            (Failover { purged: 1, ..one() }, lost),
+            (Failover { waiting: 1, ..one() }, open),
+            (Failover { waiting: 1, expendable: 1, ..one() }, worked),
+            (Failover { refused: 1, expired: 1, expendable: 2, ..one() }, worked),
+            (Failover { refused: 1, expired: 1, expendable: 1, ..one() }, lost),
+        ] {
+            assert_eq!(result_of(failover.clone()), expected, "{failover:?}");
+        }
     }
 }

@@ -3,17 +3,52 @@
 //! A node's report carries the description of each kind of fact, including the topic of a difference and how
 //! to fix it. To add a kind, define a [`Kind`] in the module that collects the values; no change is needed
 //! here. Each kind is compared only among the nodes that report it.
-//!
-//! [`Kind`]: support::health_warning::Kind
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 
 use proto::pb::ops::v1::{Facts, Finding};
-use support::health_warning::Topic;
+
+use crate::topic::Topic;
 
 /// The prefix of the line that holds the password checksum in an account's facts. Messages must never show
 /// this line.
 const PASSWORD_LINE: &str = "password checksum";
+
+/// The description of one kind of fact. A fact is a value that must be equal on all nodes. [`Facts`]
+/// documents the fields.
+pub struct Kind {
+    /// The topic of the finding that is reported if the nodes differ.
+    pub topic: Topic,
+    /// What is compared, as a noun phrase.
+    pub what: &'static str,
+    /// What to do about a difference.
+    pub advice: &'static str,
+    /// Whether the subjects are shares. A difference then concerns only these.
+    pub is_of_shares: bool,
+    /// Whether every node must report a value for every subject, such as a share or a user. If so, a missing
+    /// value counts as a difference between the nodes.
+    pub is_complete: bool,
+}
+
+impl Kind {
+    /// Builds the `Facts` that this node reports for this kind. Each item of `values` is a pair of a subject,
+    /// such as a share or a user, and this node's value for that subject.
+    pub fn facts(&self, values: impl IntoIterator<Item = (impl Display, impl Display)>) -> Facts {
+        Facts {
+            what: self.what.to_owned(),
+            values: values
+                .into_iter()
+                .map(|(subject, value)| (subject.to_string(), value.to_string()))
+                .collect(),
+            is_complete: self.is_complete,
+            is_of_shares: self.is_of_shares,
+            advice: self.advice.to_owned(),
+            id: self.topic.id().into(),
+            ..Facts::default()
+        }
+    }
+}
 
 /// A fact that is not equal on the nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,6 +69,25 @@ pub struct Difference {
     pub subjects: Vec<String>,
     /// Whether the subjects are shares that the nodes have configured differently.
     pub is_of_smb_conf: bool,
+    /// The text for each of the subjects, if they are shares.
+    pub(crate) texts: Vec<String>,
+}
+
+impl Difference {
+    /// The finding, with the text about the first share that `is_used`, if there is one.
+    pub(crate) fn finding_that_prefers(&self, is_used: impl Fn(&str) -> bool) -> Finding {
+        match self.subjects.iter().zip(&self.texts).find(|(share, _)| is_used(share)) {
+            Some((_, text)) => Finding { text: self.with_count(text), ..self.finding.clone() },
+            None => self.finding.clone(),
+        }
+    }
+
+    fn with_count(&self, text: &str) -> String {
+        match self.subjects.len() - 1 {
+            0 => text.to_owned(),
+            more => format!("{text} ({more} more differ in this way)"),
+        }
+    }
 }
 
 /// The differences between the facts of these nodes.
@@ -65,10 +119,11 @@ pub fn compare_remote<'a>(
     differences
 }
 
-/// The protected shares that any of these nodes has in its `smb.conf`, in order.
-pub fn offered<'a>(nodes: impl IntoIterator<Item = &'a [Facts]>) -> Vec<String> {
-    let lists = nodes.into_iter().flatten().filter(|kind| lists_shares(kind));
-    BTreeSet::from_iter(lists.flat_map(|kind| kind.values.keys())).into_iter().cloned().collect()
+/// The protected shares that any of these nodes has in its `smb.conf`. `None` if none of them has read it.
+pub(crate) fn offered<'a>(nodes: impl IntoIterator<Item = &'a [Facts]>) -> Option<BTreeSet<String>> {
+    let mut lists = nodes.into_iter().flatten().filter(|kind| lists_shares(kind)).peekable();
+    lists.peek()?;
+    Some(lists.flat_map(|kind| kind.values.keys()).cloned().collect())
 }
 
 fn lists_shares(kind: &Facts) -> bool {
@@ -106,6 +161,7 @@ fn compare_kind(of_nodes: &BTreeMap<u64, &Facts>) -> Vec<Difference> {
             let node_ids = blamed().flat_map(|group| group.nodes.clone()).collect();
             let id = if are_empty { Topic::Mount.id() } else { &kind.id }.to_owned();
             let shares = Vec::from_iter(kind.is_of_shares.then(|| subject.clone()));
+            let texts = Vec::from_iter(kind.is_of_shares.then(|| text.clone()));
             let finding = Finding { text, id, node_ids, shares, ..Finding::default() };
             let nodes = of_nodes.keys().copied().collect();
             let absent = are_empty.then(|| subject.clone());
@@ -117,6 +173,7 @@ fn compare_kind(of_nodes: &BTreeMap<u64, &Facts>) -> Vec<Difference> {
                 absent,
                 subjects: vec![subject.clone()],
                 is_of_smb_conf,
+                texts,
             });
         }
     }
@@ -222,13 +279,14 @@ fn first_for_each_node(all: Vec<Difference>) -> impl Iterator<Item = Difference>
     for mut difference in all {
         let subjects = std::mem::take(&mut difference.subjects);
         let shares = std::mem::take(&mut difference.finding.shares);
+        let texts = std::mem::take(&mut difference.texts);
         let first = firsts.entry(difference.finding.node_ids.clone()).or_insert(difference);
         first.subjects.extend(subjects);
+        first.texts.extend(texts);
         first.finding.shares.extend(shares);
     }
     firsts.into_values().map(|mut first| {
-        let more = first.subjects.len() - 1;
-        first.finding.text.extend((more > 0).then(|| format!(" ({more} more differ in this way)")));
+        first.finding.text = first.with_count(&first.finding.text);
         first
     })
 }
@@ -252,7 +310,6 @@ fn shown(value: Option<&String>, other: Option<&String>) -> String {
 #[cfg(test)]
 mod tests {
     use proto::pb::ops::v1::LocalDirectory;
-    use support::health_warning::Kind;
 
     use super::*;
 
@@ -370,5 +427,15 @@ mod tests {
         let found = differences(&SHARE, &[Some(&shares), Some(&[])]);
         assert_eq!(found.len(), 1);
         assert!(found[0].ends_with("(4 more differ in this way)"), "{found:?}");
+    }
+
+    #[test]
+    fn a_difference_in_a_share_with_clients_is_named_before_the_others() {
+        let nodes = [[SHARE.facts(["a", "b", "c"].map(|share| (share, "x")))], [SHARE.facts([("", ""); 0])]];
+        let found = compare((1..).zip(nodes.iter().map(|facts| &facts[..])));
+        for (used, named) in [("other", "share a differs"), ("c", "share c differs")] {
+            let text = found[0].finding_that_prefers(|share| share == used).text;
+            assert!(text.starts_with(named) && text.ends_with("(2 more differ in this way)"), "{text}");
+        }
     }
 }

@@ -6,17 +6,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use proto::pb::ops::v1::{Awaited, Condition, Finding, Level, NodeStatus, Obligation, Standing, Wait};
+use proto::pb::ops::v1::{Awaited, Condition, Finding, Level, Obligation, Standing, Wait};
 use statedb::Site;
-use support::health_warning::{Effect, Topic};
 
 use crate::draft::{self, Draft};
+use crate::evidence::Evidence;
 use crate::facts::Difference;
-use crate::table::{self, Row};
-use crate::{
-    Evidence, concerns, has_reported, has_samba, is_file_server, is_in_maintenance, is_out_of_service,
-    majority, standing, summary,
-};
+use crate::fitness::Judged;
+use crate::node::Node;
+use crate::obligations::{self, Row};
+use crate::topic::{Effect, Topic};
+use crate::{report, waits};
 
 /// The status warns if the data directory has less free space than this. The Raft log can take about 300 MiB
 /// while a peer lags behind, and the stored copies of a large replicated state take another 128 MiB.
@@ -73,7 +73,7 @@ pub(crate) fn gather(evidence: &Evidence<'_>) -> Vec<Finding> {
     // A standby does not have the storage mounted. So if every file server is a standby, the storage may be
     // mounted nowhere. Warn about each standby then, even if it has recently taken over successfully.
     let standbys = Vec::from_iter(all.iter_mut().filter(|draft| Topic::Standby.is_of(&draft.finding)));
-    if standbys.len() == nodes.iter().filter(|node| is_file_server(node) && !node.is_remote).count() {
+    if standbys.len() == nodes.iter().filter(|node| node.is_file_server() && !node.is_remote).count() {
         standbys.into_iter().for_each(|draft| draft.finding.set_level(Level::Warning));
     }
     all.extend(clocks_apart(nodes).map(Draft::complete));
@@ -85,6 +85,7 @@ pub(crate) fn gather(evidence: &Evidence<'_>) -> Vec<Finding> {
 /// The findings that the status shows. `waits` are those that clients feel.
 pub(crate) fn shown(
     evidence: &Evidence<'_>,
+    nodes: &[Judged],
     all: &[Finding],
     rows: &[Row<'_>],
     waits: &[Wait],
@@ -102,15 +103,14 @@ pub(crate) fn shown(
         evidence.nodes.iter().any(|it| it.node_id == *id && it.is_remote)
             && rows.iter().all(|it| it.site.0 != *id)
     };
-    for found in shown.iter_mut().filter(|found| Effect::of(found).refutes(&table::ALL[2..])) {
+    for found in shown.iter_mut().filter(|found| Effect::of(found).refutes(&obligations::ALL[2..])) {
         if !found.node_ids.is_empty() && found.node_ids.iter().all(has_only_copies) {
             found.set_level(Level::Warning);
         }
     }
-    let nodes = evidence.nodes.iter().enumerate();
-    let unexplained = nodes.filter_map(|(index, node)| {
+    let unexplained = nodes.iter().enumerate().filter_map(|(index, node)| {
         let found = why_unproved(node, evidence, rows.iter().map(|row| (row, row.cells[index])))?;
-        let explains = |other: &Finding| other.id == found.id && concerns(other, node);
+        let explains = |other: &Finding| other.id == found.id && node.is_concerned_by(other);
         (!all.iter().any(explains)).then(|| Draft::about(node.node_id, found))
     });
     shown.extend(draft::merged(unexplained.collect()));
@@ -124,13 +124,20 @@ pub(crate) fn shown(
     }
     shown.extend(crate::addresses::findings(evidence));
     if condition == Condition::NoSpare {
-        shown.extend(without_spare(&evidence.nodes));
+        shown.extend(without_spare(nodes, evidence.majority()));
         shown.extend(rows.iter().filter(|row| row.site != Site::MAIN).map(|Row { share, site, .. }| {
             Topic::Spare
                 .in_shares([share], format!("only {site} can serve share {share}, until it is moved back"))
         }));
     }
-    without_consequences(sorted(shown))
+    let mut shown = without_consequences(sorted(shown));
+    // A fault of a share that nobody uses must not push down one that hurts users.
+    let spares_users =
+        |found: &Finding| !found.shares.is_empty() && !found.shares.iter().any(|it| evidence.is_used(it));
+    shown.sort_by_cached_key(|found| {
+        (found.level() != Level::Failure, found.level() == Level::Failure && spares_users(found))
+    });
+    shown
 }
 
 /// Gives each finding its level. Failures come first, and within each group causes come before their
@@ -158,7 +165,10 @@ pub(crate) fn without_consequences(all: Vec<Finding>) -> Vec<Finding> {
         let is_doubt = [Topic::Unverified, Topic::Untried, Topic::Stopped].iter().any(|it| it.is_of(found));
         let causes_it = |(cause, shares): &&(Finding, BTreeSet<String>)| {
             let covers = || !found.shares.is_empty() && found.shares.iter().all(|it| shares.contains(it));
-            (is_doubt || Topic::named(&cause.id) < Topic::named(&found.id)) && (shares.is_empty() || covers())
+            // What may be harmless must not hide what is not.
+            let is_earlier =
+                Topic::named(&cause.id) < Topic::named(&found.id) && (found.is_doubt || !cause.is_doubt);
+            (is_doubt || is_earlier) && (shares.is_empty() || covers())
         };
         let has_cause =
             |node| causes.iter().filter(causes_it).any(|(cause, _)| cause.node_ids.contains(node));
@@ -170,7 +180,7 @@ pub(crate) fn without_consequences(all: Vec<Finding>) -> Vec<Finding> {
 }
 
 /// Adds a finding for each node whose SMB addresses cannot be reached from any of its peers.
-fn add_unreached(nodes: &[NodeStatus], all: &mut Vec<Draft>) {
+fn add_unreached(nodes: &[Node], all: &mut Vec<Draft>) {
     let listening = || {
         let reports = nodes.iter().filter_map(|node| Some((node.node_id, node.report.as_ref()?)));
         reports.filter(|(_, report)| !report.smb_address.is_empty())
@@ -182,7 +192,8 @@ fn add_unreached(nodes: &[NodeStatus], all: &mut Vec<Draft>) {
                 "no other node can connect to {}{public}: check its firewall, its MTU, and its port of the switch",
                 report.smb_address
             );
-            all.push(Draft::about(id, Topic::Network.finding(text)));
+            // A firewall that admits only clients looks the same.
+            all.push(Draft::about(id, Finding { is_doubt: true, ..Topic::Network.finding(text) }));
         }
     }
 }
@@ -191,13 +202,13 @@ fn add_unreached(nodes: &[NodeStatus], all: &mut Vec<Draft>) {
 /// node that sees only an empty directory is reported as a standby rather than as faulty.
 fn add_differences(evidence: &Evidence<'_>, all: &mut Vec<Draft>) {
     for difference in evidence.differences.iter().filter(|found| Effect::of(&found.finding) != Effect::Note) {
-        let mut finding = difference.finding.clone();
+        let mut finding = difference.finding_that_prefers(|share| evidence.is_used(share));
         if difference.is_of_smb_conf && evidence.awaits_readings {
             let text = "the shares have changed, and not all nodes have read them again yet";
             finding =
                 Finding { node_ids: finding.node_ids, ..Topic::Untried.in_shares(finding.shares, text) };
         }
-        for node in evidence.nodes.iter().filter(|node| concerns(&difference.finding, node)) {
+        for node in evidence.nodes.iter().filter(|node| node.is_concerned_by(&difference.finding)) {
             let id = node.node_id;
             if let Some(share) = &difference.absent
                 && node.opens == 0
@@ -243,11 +254,12 @@ fn explain(differences: &[Difference], all: &mut Vec<Finding>) {
 
 /// Replaces a node's findings about missing storage with one that says when its takeover has last worked.
 /// Adds such a finding, or a warning, if its `smbd` is stopped.
-fn add_standby(node: &NodeStatus, evidence: &Evidence<'_>, all: &mut Vec<Draft>) {
-    let is_own = |draft: &Draft, topic: Topic| concerns(&draft.finding, node) && topic.is_of(&draft.finding);
+fn add_standby(node: &Node, evidence: &Evidence<'_>, all: &mut Vec<Draft>) {
+    let is_own =
+        |draft: &Draft, topic: Topic| node.is_concerned_by(&draft.finding) && topic.is_of(&draft.finding);
     let lacks =
         Vec::from_iter(all.extract_if(.., |draft| is_own(draft, Topic::Standby)).map(|it| it.finding));
-    let is_stopped = !node.up && has_reported(node) && has_samba(node);
+    let is_stopped = !node.up && node.has_reported() && node.has_samba();
     let why = match lacks.last() {
         _ if node.drain.is_some() || (node.is_remote && !is_stopped) => return,
         _ if node.is_remote => {
@@ -290,25 +302,25 @@ fn add_standby(node: &NodeStatus, evidence: &Evidence<'_>, all: &mut Vec<Draft>)
 
 /// Names what a node in service has not proved, and has no excuse for.
 fn why_unproved<'a>(
-    node: &NodeStatus,
+    node: &Judged,
     evidence: &Evidence<'_>,
-    cells: impl Iterator<Item = (&'a Row<'a>, table::Cells)>,
+    cells: impl Iterator<Item = (&'a Row<'a>, obligations::Cells)>,
 ) -> Option<Finding> {
-    if !has_reported(node) || is_out_of_service(node, evidence.moves_addresses()) {
+    if !node.has_reported() || node.is_out_of_service(evidence.moves_addresses()) {
         return None;
     }
-    if let Some(check) = table::missing_check(node) {
-        let text = match table::has_started(node) {
-            true => &format!("its check {:?} has no recent result", check.id()),
-            false => "it is still starting",
-        };
-        return Some(Topic::Unverified.finding(format!("{text}: if that lasts, see the log of its sidecar")));
+    if let Some(check) = obligations::missing_check(node, &node.cells) {
+        let is_starting = "it is still starting: if that lasts, see the log of its sidecar";
+        return Some(match obligations::has_started(node) {
+            true => report::unproved(check),
+            false => Topic::Unverified.finding(is_starting),
+        });
     }
-    if standing(node, &[Obligation::Network]) == Standing::Untried {
+    if node.cells.worst(&[Obligation::Network]) == Standing::Untried {
         let text = "no other file server has connected to its SMB port yet: if that lasts, admit them in its firewall";
         return Some(Topic::Untried.finding(text));
     }
-    let is_untried = |(row, cells): &(&Row<'_>, table::Cells)| {
+    let is_untried = |(row, cells): &(&Row<'_>, obligations::Cells)| {
         !row.is_local && cells.worst(&[Obligation::Share, Obligation::Reclaim]) == Standing::Untried
     };
     let untried =
@@ -326,25 +338,30 @@ fn about_wait(wait: &Wait, is_felt: bool) -> Finding {
     };
     let who = match wait.node_id.filter(|_| !is_felt) {
         Some(id) => format!("node {id} has no clients, but waits"),
-        None => format!("{} wait", summary::who_waits(wait)),
+        None => format!("{} wait", waits::who_waits(wait)),
     };
-    Topic::Failover.finding(format!("{who} {}: {advice}", summary::awaited(wait)))
+    Topic::Failover.finding(format!("{who} {}: {advice}", waits::awaited(wait)))
 }
 
 /// Returns a finding if enough nodes vote, but only one can serve clients. It is a mere note if some node is
 /// drained, cannot vote, or has no running `smbd`, because other findings say so.
-fn without_spare(nodes: &[NodeStatus]) -> Option<Finding> {
-    let [alone] = Vec::from_iter(nodes.iter().filter(|node| node.can_take_over))[..] else { return None };
+fn without_spare(nodes: &[Judged], majority: usize) -> Option<Finding> {
+    let [alone] = Vec::from_iter(nodes.iter().filter(|node| node.fitness.can_take_over))[..] else {
+        return None;
+    };
     let id = alone.node_id;
     let text = format!("no node can take over from node {id}: if it fails, its clients lose their handles");
     let mut found = Topic::Spare.finding(text);
-    if !nodes.iter().all(|node| node.votes && node.drain.is_none() && is_file_server(node) == node.up) {
+    if !nodes
+        .iter()
+        .all(|node| node.fitness.votes && node.drain.is_none() && node.is_file_server() == node.up)
+    {
         found.set_level(Level::Note);
     }
-    (nodes.iter().filter(|node| node.votes).count() > majority(nodes)).then_some(found)
+    (nodes.iter().filter(|node| node.fitness.votes).count() > majority).then_some(found)
 }
 
-fn without_quorum(nodes: &[NodeStatus]) -> Finding {
+fn without_quorum(nodes: &[Node]) -> Finding {
     let silent = nodes.iter().filter(|node| !node.is_reachable).count();
     let others = nodes.len().saturating_sub(1);
     Topic::Quorum.finding(format!(
@@ -352,21 +369,21 @@ fn without_quorum(nodes: &[NodeStatus]) -> Finding {
     ))
 }
 
-fn why_drained(node: &NodeStatus) -> Option<Finding> {
+fn why_drained(node: &Node) -> Option<Finding> {
     let id = node.node_id;
     if node.is_stopped {
         let text = format!("node {id} was stopped, and has not returned: start it, or remove it");
         return Some(Topic::NodeStopped.finding(text));
     }
     let text = format!("node {id} is drained: it gets no clients until `holdfast nodes undrain {id}`");
-    is_in_maintenance(node).then(|| Topic::Drained.finding(text))
+    node.is_in_maintenance().then(|| Topic::Drained.finding(text))
 }
 
 /// Describes what Holdfast has done about an unhealthy node, and any further step that has been postponed.
 /// The underlying fault is reported separately.
-fn about_remediation(node: &NodeStatus) -> Vec<Draft> {
+fn about_remediation(node: &Node) -> Vec<Draft> {
     let id = node.node_id;
-    let done = proto::convert::remediation_step(node.remedy()).map(|step| {
+    let done = proto::convert::remediation_step(node.remedy).map(|step| {
         let reason = &node.remedy_reason;
         format!("node {id} gets no clients until it has been healthy for a while. Holdfast has taken the step \"{step}\", because {reason}")
     });
@@ -377,11 +394,11 @@ fn about_remediation(node: &NodeStatus) -> Vec<Draft> {
 
 /// The findings that a node reports, plus findings about its lag, sync time and free space. `newest` is the
 /// highest applied index of any node.
-fn findings_about(node: &NodeStatus, newest: u64, disk_sync_max: Duration) -> Vec<Draft> {
+fn findings_about(node: &Node, newest: u64, disk_sync_max: Duration) -> Vec<Draft> {
     let id = node.node_id;
-    let Some(report) = node.report.as_ref().filter(|_| has_reported(node)) else {
+    let Some(report) = node.report.as_ref().filter(|_| node.has_reported()) else {
         let mut found = Topic::Sidecar.finding(why_unreported(node));
-        found.set_level(if is_in_maintenance(node) && !node.is_reachable {
+        found.set_level(if node.is_in_maintenance() && !node.is_reachable {
             Level::Note
         } else {
             Level::Failure
@@ -424,7 +441,7 @@ fn findings_about(node: &NodeStatus, newest: u64, disk_sync_max: Duration) -> Ve
     reported.chain(findings.into_iter().map(|found| Draft::naming(id, found))).collect()
 }
 
-fn why_unreported(node: &NodeStatus) -> String {
+fn why_unreported(node: &Node) -> String {
     let id = node.node_id;
     let since = match (&node.refusal_reason, node.silent_for_ms) {
         (Some(reason), _) => return format!("node {id} refuses this node: {reason}"),
@@ -446,8 +463,8 @@ fn why_unreported(node: &NodeStatus) -> String {
 }
 
 /// Warns if the clocks of two file servers are too far apart. This does not keep either from taking over.
-fn clocks_apart(nodes: &[NodeStatus]) -> Option<Finding> {
-    let servers = || nodes.iter().filter(|node| has_reported(node) && is_file_server(node));
+fn clocks_apart(nodes: &[Node]) -> Option<Finding> {
+    let servers = || nodes.iter().filter(|node| node.has_reported() && node.is_file_server());
     let behind = servers().min_by_key(|node| node.clock_ahead_ms)?;
     let ahead = servers().max_by_key(|node| node.clock_ahead_ms)?;
     let apart_ms = ahead.clock_ahead_ms.abs_diff(behind.clock_ahead_ms);

@@ -1,184 +1,156 @@
-//! Collects the problems that keep Holdfast from protecting this node's `smbd`, so that the status can show
-//! them.
+//! Records single events, such as the refusal of a client. Each is shown until its lifetime ends, or until
+//! a later event shows that its cause is gone.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Instant;
 
-use parking_lot::{Mutex, MutexGuard};
 use proto::pb::ops::v1::Finding;
 use statedb::ShareName;
-use support::health_warning::Topic;
-use tracing::{error, warn};
+use tracing::error;
 
-/// How long a problem is shown after its last report. Problems that persist are reported every second.
-const SHOWN_FOR: Duration = Duration::from_secs(60);
+use crate::observation::{Observation, Scope};
+use crate::observations::Observations;
+use crate::registry::Check;
+use crate::topic::Topic;
 
-/// The maximum number of problems shown. A limit is needed because messages can contain data from `smbd`, so
-/// there can be any number of different messages.
-const SHOWN_MAX: usize = 8;
+/// The maximum number of incidents that are kept for one check. A limit is needed because their kinds can
+/// contain data from `smbd`.
+const INCIDENTS_MAX: usize = 8;
 
-/// The problem messages of each misconfigured share.
-pub(crate) type ShareProblems = BTreeMap<ShareName, Vec<String>>;
-
-/// The current problems.
-#[derive(Debug, Default)]
-pub struct Problems {
-    /// The problems of `smbd` as a whole, ordered from the least to the most recently reported.
-    seen: Mutex<Vec<Seen>>,
-    /// The current problems of individual shares.
-    in_shares: Mutex<ShareProblems>,
-    /// The most recently refused tree connect for each topic.
-    refusals: Mutex<BTreeMap<Topic, Refusal>>,
-    /// The last time that Samba declined to grant a durable handle.
-    not_granted: Mutex<Option<NotGranted>>,
-}
-
-#[derive(Debug)]
-struct Seen {
-    problem: String,
-    at: Instant,
-}
-
-#[derive(Debug)]
-struct NotGranted {
-    share: ShareName,
-    at: Instant,
-}
-
-#[derive(Debug)]
-struct Refusal {
-    shares: BTreeSet<ShareName>,
-    why: String,
-    at: Instant,
-}
-
-impl Problems {
-    /// Adds a problem, and logs it if it is new. `problem` is a sentence for operators that names the remedy.
-    pub(crate) fn report(&self, problem: String) {
-        let mut seen = self.seen();
-        match seen.iter().position(|known| known.problem == problem) {
-            Some(known) => drop(seen.remove(known)),
-            None => error!("{problem}"),
+impl Observations {
+    /// Records an incident, which replaces an earlier one of the same `kind`. Returns whether there was none.
+    pub fn note_incident(&self, check: Check, kind: &str, finding: Finding) -> bool {
+        let now = Instant::now();
+        let scope = Scope::Kind(kind.to_owned());
+        let mut table = self.table.lock();
+        let earlier = table.rows.remove(&(check, scope.clone()));
+        let others = || table.rows.iter().filter(|((of, _), _)| *of == check);
+        if others().count() >= INCIDENTS_MAX
+            && let Some(oldest) =
+                others().min_by_key(|(_, row)| row.last.tried_at).map(|(key, _)| key.clone())
+        {
+            table.rows.remove(&oldest);
         }
-        if seen.len() >= SHOWN_MAX {
-            seen.remove(0);
+        table.put(check, scope, Some(now), Arc::new(Some(finding).into()));
+        earlier.is_none_or(|row| row.has_expired(now))
+    }
+
+    /// Removes the incidents of a check for which `is_over` is true. It must not use this table.
+    pub fn retract(&self, check: Check, is_over: impl Fn(&Observation) -> bool) {
+        let mut table = self.table.lock();
+        let own = table.rows.range((check, Scope::Node)..).take_while(|((of, _), _)| *of == check);
+        let over = Vec::from_iter(own.filter(|(_, row)| is_over(&row.last)).map(|(key, _)| key.clone()));
+        for key in over {
+            table.rows.remove(&key);
         }
-        seen.push(Seen { problem, at: Instant::now() });
     }
 
-    /// Clears the problems of `smbd` as a whole. Called once `smbd` is protected.
-    pub(crate) fn clear(&self) {
-        self.seen().clear();
-    }
-
-    /// Replaces the problems of individual shares, and logs the new ones.
-    pub(crate) fn set_share_problems(&self, problems: ShareProblems) {
-        let mut before = self.in_shares.lock();
-        let changed = problems.iter().filter(|(share, problems)| before.get(*share) != Some(*problems));
-        changed.flat_map(|(_, problems)| problems).for_each(|problem| warn!("{problem}"));
-        *before = problems;
-    }
-
-    /// Returns a message for each problem that affects this node's `smbd` as a whole.
-    pub fn of_smbd(&self) -> Vec<String> {
-        self.seen().iter().map(|seen| seen.problem.clone()).collect()
-    }
-
-    /// Returns a finding for each problem that affects an individual share. A section such as `[homes]` has
-    /// other names among its clients, so its problems concern all shares.
-    pub fn of_shares(&self) -> Vec<Finding> {
-        let mut findings = Vec::new();
-        for (share, problems) in &*self.in_shares.lock() {
-            let scope = Some(share).filter(|share| share.as_str() != samba::config::HOMES);
-            findings.extend(problems.iter().map(|problem| Topic::ShareOptions.in_shares(scope, problem)));
+    /// Records a problem of `smbd` as a whole, and logs it if it is new. `problem` is a sentence for
+    /// operators that names the remedy.
+    pub fn note_smbd_problem(&self, problem: &str) {
+        if self.note_incident(Check::Smbd, problem, Topic::Smbd.finding(problem)) {
+            error!("{problem}");
         }
-        findings
     }
 
     /// Records that a tree connect to one of `shares` was refused. The status shows `why` after the words "it
     /// has refused a client because".
-    pub(crate) fn note_refusal(&self, topic: Topic, shares: BTreeSet<ShareName>, why: String) {
-        self.refusals.lock().insert(topic, Refusal { shares, why, at: Instant::now() });
+    pub fn note_refusal(&self, topic: Topic, shares: &BTreeSet<ShareName>, why: &str) {
+        let finding = topic.in_shares(shares, format!("it has refused a client because {why}"));
+        self.note_incident(Check::Refusal, topic.id(), finding);
     }
 
-    /// Clears the earlier refusals for a share, because a client has now entered it successfully.
-    pub(crate) fn note_entry(&self, share: &ShareName) {
-        self.refusals.lock().retain(|_, refusal| !refusal.shares.contains(share));
+    /// Clears the earlier refusals for a share, because a client has now entered it.
+    pub fn note_entry(&self, share: &ShareName) {
+        self.retract(Check::Refusal, |refusal| refusal.shares().any(|refused| refused == share.as_str()));
     }
 
-    /// Returns the refusals of tree connects from the last minute. A refusal is left out if a client has
-    /// entered the share since then.
-    pub fn recent_refusals(&self) -> Vec<Finding> {
-        let refusals = self.refusals.lock();
-        let recent = refusals.iter().filter(|(_, refusal)| refusal.at.elapsed() < SHOWN_FOR);
-        let text = |refusal: &Refusal| format!("it has refused a client because {}", refusal.why);
-        recent.map(|(topic, refusal)| topic.in_shares(&refusal.shares, text(refusal))).collect()
+    /// Records that an SMB1 client was refused. Other clients of the share do not clear that.
+    pub fn note_smb1_client(&self, share: &ShareName, client: &str) {
+        let text = format!(
+            "it has refused the SMB1 client {client} in share {share}: let that device use SMB2, or give it a share in [samba] unprotected_shares"
+        );
+        self.note_incident(Check::Smb1Client, share.as_str(), Topic::Clients.in_shares([share], text));
     }
 
-    pub(crate) fn note_not_granted(&self, share: ShareName) {
-        *self.not_granted.lock() = Some(NotGranted { share, at: Instant::now() });
-    }
-
-    /// Returns a finding if a client recently asked for a durable handle and did not get one. The finding is
-    /// dropped once `has_any` says that the share has durable handles.
-    pub fn not_granted(&self, has_any: impl Fn(&ShareName) -> bool) -> Option<Finding> {
-        let mut last = self.not_granted.lock();
-        last.take_if(|NotGranted { share, at }| at.elapsed() >= SHOWN_FOR || has_any(share));
-        last.as_ref().map(|NotGranted { share, .. }| Topic::NotDurable.in_shares([share], format!(
+    /// Records that a client has asked for a durable handle, and got none.
+    pub fn note_not_granted(&self, share: &ShareName) {
+        let text = format!(
             "a client of share {share} has asked for a durable handle, and got none: check the options for oplocks and leases, and each \"include\", with `testparm -sv`"
-        )))
+        );
+        self.note_incident(Check::NotGranted, "", Topic::NotDurable.in_shares([share], text));
     }
 
-    /// Discards the expired problems, and returns the locked list of the remaining ones.
-    fn seen(&self) -> MutexGuard<'_, Vec<Seen>> {
-        let mut seen = self.seen.lock();
-        seen.retain(|seen| seen.at.elapsed() < SHOWN_FOR);
-        seen
+    /// Clears [`Self::note_not_granted`] if `has_any` says that the share has durable handles now.
+    pub fn note_durable_handles(&self, has_any: impl Fn(&ShareName) -> bool) {
+        let key = (Check::NotGranted, Scope::Kind(String::new()));
+        let Some(last) = self.table.lock().rows.get(&key).map(|row| row.last.clone()) else { return };
+        // `has_any` takes the lock of the replicated state, whose holders may write to this table.
+        if last.shares().any(|share| has_any(&ShareName::new(share))) {
+            self.retract(Check::NotGranted, |incident| incident.tried_at == last.tried_at);
+        }
+    }
+}
+
+impl Observation {
+    fn shares(&self) -> impl Iterator<Item = &String> {
+        self.value.findings.iter().flat_map(|finding| &finding.shares)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+    use crate::probe::Demands;
 
-    #[test]
-    fn a_problem_is_listed_once_until_it_is_cleared() {
-        let problems = Problems::default();
-        problems.report("one".to_owned());
-        problems.report("two".to_owned());
-        problems.report("one".to_owned());
-        assert_eq!(problems.of_smbd(), ["two", "one"]);
-        problems.clear();
-        assert!(problems.of_smbd().is_empty());
+    fn texts_after(observations: &Observations, time: Duration) -> Vec<String> {
+        let report = observations.report(Instant::now() + time, &Demands::default(), None);
+        report.findings.into_iter().map(|finding| finding.text).collect()
+    }
+
+    fn texts(observations: &Observations) -> Vec<String> {
+        texts_after(observations, Duration::ZERO)
     }
 
     #[test]
-    fn problems_of_shares_are_listed_until_they_are_fixed() {
-        let problems = Problems::default();
-        let of = |share: &str, problem: &str| (ShareName::new(share), vec![problem.to_owned()]);
-        problems.set_share_problems([of("data", "one"), of("home", "two")].into());
-        problems.clear();
-        assert_eq!((problems.of_shares().len(), problems.of_smbd().len()), (2, 0));
-        problems.set_share_problems([of("home", "two")].into());
-        assert_eq!(problems.of_shares(), [Topic::ShareOptions.in_shares(["home"], "two")]);
+    fn a_problem_is_listed_once_until_it_is_cleared_or_expires() {
+        let observations = Observations::default();
+        ["one", "two", "one"].into_iter().for_each(|problem| observations.note_smbd_problem(problem));
+        assert_eq!(texts(&observations), ["one", "two"]);
+        assert!(texts_after(&observations, Duration::from_mins(1)).is_empty());
+        observations.retract(Check::Smbd, |_| true);
+        assert!(texts(&observations).is_empty());
     }
 
     #[test]
-    fn a_refusal_is_listed_until_a_client_enters_its_share() {
-        let problems = Problems::default();
+    fn a_refusal_is_listed_until_a_client_enters_its_share_unless_it_was_of_smb1() {
+        let observations = Observations::default();
         let share = ShareName::new("data");
-        problems.note_refusal(Topic::Reclaim, [share.clone()].into(), "why".to_owned());
-        problems.note_entry(&ShareName::new("other"));
-        assert_eq!(problems.recent_refusals().len(), 1);
-        problems.note_entry(&share);
-        assert!(problems.recent_refusals().is_empty());
+        observations.note_refusal(Topic::Reclaim, &[share.clone()].into(), "why");
+        observations.note_smb1_client(&share, "192.0.2.7");
+        observations.note_entry(&ShareName::new("other"));
+        assert_eq!(texts(&observations).len(), 2);
+        observations.note_entry(&share);
+        assert!(matches!(&texts(&observations)[..], [text] if text.contains("SMB1 client 192.0.2.7")));
+    }
+
+    #[test]
+    fn a_handle_that_was_not_granted_is_listed_until_its_share_has_one() {
+        let observations = Observations::default();
+        observations.note_not_granted(&ShareName::new("data"));
+        observations.note_durable_handles(|share| share.as_str() == "other");
+        assert_eq!(texts(&observations).len(), 1);
+        observations.note_durable_handles(|share| share.as_str() == "data");
+        assert!(texts(&observations).is_empty());
     }
 
     #[test]
     fn only_the_newest_problems_are_listed() {
-        let problems = Problems::default();
-        (0..100).for_each(|number| problems.report(number.to_string()));
-        assert_eq!(problems.of_smbd().len(), SHOWN_MAX);
-        assert_eq!(problems.of_smbd().last().map(String::as_str), Some("99"));
+        let observations = Observations::default();
+        (100..200).for_each(|number| observations.note_smbd_problem(&number.to_string()));
+        assert_eq!(texts(&observations), Vec::from_iter((192..200).map(|number| number.to_string())));
     }
 }

@@ -1,20 +1,20 @@
 //! The table of obligations: one row for each share, and in it one set of cells for each node.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use proto::pb::ops::v1::Obligation::{
     Admission, Commit, Durable, Fence, Logon, Match, Monitor, Network, Quorum, Reach, Reclaim, Service,
     Share, Storage,
 };
-use proto::pb::ops::v1::{Cell, Finding, NodeReport, NodeStatus, Obligation, Standing};
+use proto::pb::ops::v1::{Cell, Finding, NodeReport, Obligation, Standing};
 use statedb::Site;
-use support::health_warning::{Effect, Topic};
 
+use crate::evidence::Evidence;
+use crate::node::Node;
 use crate::prediction::ShareCensus;
-use crate::{Evidence, are_at_one_site, concerns, has_reported, has_samba, is_out_of_service, site_of};
-
-/// How long the result of a check stays valid. Even the least frequent one runs once a minute.
-const COUNTS_FOR_MS: u64 = 180_000;
+use crate::registry::Check;
+use crate::topic::{Effect, Topic};
 
 /// All obligations, with `Commit` first. A node that takes a share over needs each of them.
 pub(crate) const ALL: &[Obligation] = &[
@@ -35,56 +35,57 @@ pub(crate) const OF_SOURCE: &[Obligation] = &[Match, Durable];
 /// What a failover needs of every node, even of one that has no clients and gets none.
 pub(crate) const OF_ANY_NODE: &[Obligation] = &[Quorum, Fence];
 
-/// The checks that must have a recent result to prove an obligation. Empty if it does not apply to the node.
-fn checks(obligation: Obligation, report: &NodeReport) -> &'static [Topic] {
-    match obligation {
-        Commit | Quorum => &[Topic::Commit],
-        Fence if report.has_samba || report.has_storage => &[Topic::Fence],
-        _ if !report.has_samba => &[],
-        Service if report.has_clusterd => &[Topic::SmbConf, Topic::Clusterd],
-        Service => &[Topic::SmbConf],
-        Reach | Admission => &[Topic::Reach],
-        Logon => &[Topic::Winbindd],
-        Storage | Share | Durable => &[Topic::Share],
-        Match => &[Topic::SmbConf, Topic::Identity, Topic::Users, Topic::Reach],
-        Reclaim => &[Topic::Reclaim, Topic::InstalledSamba, Topic::Space, Topic::Key],
-        Monitor => &[Topic::Monitor],
-        // Only its peers can prove that a node is reachable.
-        Network | Fence | Obligation::Unspecified => &[],
-    }
-}
-
 /// The standings of one node's obligations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Cells([Standing; ALL.len() + 1]);
+pub(crate) struct Cells {
+    standings: [Standing; ALL.len() + 1],
+    /// For each obligation, whether a finding refutes it that is no mere doubt.
+    is_ruled_out: [bool; ALL.len() + 1],
+}
 
 impl Cells {
     pub(crate) fn worst(&self, obligations: &[Obligation]) -> Standing {
-        obligations.iter().map(|obligation| self.0[*obligation as usize]).max().unwrap_or_default()
+        obligations.iter().map(|obligation| self.standings[*obligation as usize]).max().unwrap_or_default()
     }
 
     /// The worst standing among the obligations that are not refuted.
     pub(crate) fn worst_doubt(&self) -> Standing {
-        self.0.into_iter().filter(|standing| *standing != Standing::Refuted).max().unwrap_or_default()
+        self.standings.into_iter().filter(|standing| *standing != Standing::Refuted).max().unwrap_or_default()
+    }
+
+    pub(crate) fn has_unproved(&self) -> bool {
+        self.standings.contains(&Standing::Unproved)
     }
 
     pub(crate) fn refutes(&self, obligations: &[Obligation]) -> bool {
         self.worst(obligations) == Standing::Refuted
     }
 
+    /// Whether a failover that needs these obligations would fail. A doubt refutes an obligation, and so makes
+    /// its node unfit, but does not rule it out.
+    pub(crate) fn rules_out(&self, obligations: &[Obligation]) -> bool {
+        obligations.iter().any(|obligation| self.is_ruled_out[*obligation as usize])
+    }
+
     /// The cells of a node that matters to a share only through its vote.
     fn as_voter(self) -> Self {
         let mut cells = Self::default();
-        [Commit, Quorum].into_iter().for_each(|it| cells.worsen(it, self.worst(&[it])));
+        for index in [Commit as usize, Quorum as usize] {
+            cells.standings[index] = self.standings[index];
+            cells.is_ruled_out[index] = self.is_ruled_out[index];
+        }
         cells
     }
 
     pub(crate) fn or_worse(self, other: Self) -> Self {
-        Self(std::array::from_fn(|index| self.0[index].max(other.0[index])))
+        Self {
+            standings: std::array::from_fn(|index| self.standings[index].max(other.standings[index])),
+            is_ruled_out: std::array::from_fn(|index| self.is_ruled_out[index] || other.is_ruled_out[index]),
+        }
     }
 
     fn worsen(&mut self, obligation: Obligation, standing: Standing) {
-        let cell = &mut self.0[obligation as usize];
+        let cell = &mut self.standings[obligation as usize];
         *cell = standing.max(*cell);
     }
 
@@ -95,16 +96,21 @@ impl Cells {
             Effect::Standby(obligations) => (obligations, Standing::Standby),
             Effect::Warning | Effect::Note => return,
         };
-        obligations.iter().for_each(|obligation| self.worsen(*obligation, standing));
+        // Whether a broken link rules a failover out depends on which node dies.
+        let is_certain = standing == Standing::Refuted && !found.is_doubt && found.peer_id.is_none();
+        for obligation in obligations {
+            self.worsen(*obligation, standing);
+            self.is_ruled_out[*obligation as usize] |= is_certain;
+        }
     }
 
     /// The cells that apply, for `NodeStatus.obligations`.
-    pub(crate) fn listed(&self, node: &NodeStatus) -> Vec<Cell> {
+    pub(crate) fn listed(&self, node: &Node) -> Vec<Cell> {
         let cell = |obligation: &Obligation| {
             let standing = Some(self.worst(&[*obligation])).filter(|it| *it != Standing::Unspecified)?;
             let report = node.report.as_ref().filter(|_| standing == Standing::Proved);
             let proved_ms_ago = report.and_then(|report| {
-                checks(*obligation, report).iter().filter_map(|check| age(report, *check)).max()
+                Check::needed_for(*obligation, report).filter_map(|check| age(report, check)).max()
             });
             Some(Cell { obligation: (*obligation).into(), standing: standing.into(), proved_ms_ago })
         };
@@ -137,7 +143,7 @@ pub(crate) fn rows<'a>(evidence: &Evidence<'a>, findings: &[Finding]) -> Vec<Row
     let mut shares = BTreeSet::from_iter(evidence.offered.iter().chain(evidence.serving.keys()));
     shares.extend(with_opens);
     // A share that the main site has deleted is forgotten, but not one that it cannot report.
-    let main_reports = evidence.nodes.iter().any(|node| !node.is_remote && has_samba(node));
+    let main_reports = evidence.nodes.iter().any(|node| !node.is_remote && node.has_samba());
     let placed = evidence.placements.iter().filter(|(_, it)| it.site != Site::MAIN || !main_reports);
     shares.extend(placed.map(|(share, _)| share));
     let about_local = findings.iter().filter(|found| Topic::LocalShare.is_of(found));
@@ -146,18 +152,17 @@ pub(crate) fn rows<'a>(evidence: &Evidence<'a>, findings: &[Finding]) -> Vec<Row
     shares.extend(&local);
     let any_share = String::new();
     shares.extend(shares.is_empty().then_some(&any_share));
-    let is_in_service =
-        |node: &NodeStatus| has_samba(node) && !is_out_of_service(node, evidence.moves_addresses());
+    let is_in_service = |node: &Node| node.has_samba() && !node.is_out_of_service(evidence.moves_addresses());
     let row = |share: &String| {
         let census = evidence.census.and_then(|census| census.shares.get(share));
         let site = evidence.current_site(share);
         let is_offered = site != Site::MAIN || evidence.offered.binary_search(share).is_ok();
-        let cells = Vec::from_iter(columns.iter().map(|column| match site_of(column.node) == site {
+        let cells = Vec::from_iter(columns.iter().map(|column| match column.node.site() == site {
             true => column.in_share(share, is_offered, census),
             false => column.in_all_shares.as_voter(),
         }));
         let nodes = evidence.nodes.iter().zip(&cells);
-        let in_service = nodes.filter(|(node, _)| site_of(node) == site && is_in_service(node));
+        let in_service = nodes.filter(|(node, _)| node.site() == site && is_in_service(node));
         let standings = Vec::from_iter(in_service.map(|(_, cells)| cells.worst(&[Storage, Share])));
         let is_absent = !standings.is_empty() && standings.iter().all(|it| *it == Standing::Standby);
         let best =
@@ -178,33 +183,37 @@ pub(crate) fn rows<'a>(evidence: &Evidence<'a>, findings: &[Finding]) -> Vec<Row
 
 /// What is known of one node.
 struct Column<'a> {
-    node: &'a NodeStatus,
+    node: &'a Node,
     in_all_shares: Cells,
     /// What the findings about individual shares add to `in_all_shares`.
     in_shares: BTreeMap<&'a str, Cells>,
 }
 
 impl<'a> Column<'a> {
-    fn of(node: &'a NodeStatus, nodes: &[NodeStatus], findings: &'a [Finding]) -> Self {
+    fn of(node: &'a Node, nodes: &[Node], findings: &'a [Finding]) -> Self {
         let mut column = Self { node, in_all_shares: Cells::default(), in_shares: BTreeMap::new() };
-        let Some(report) = node.report.as_ref().filter(|_| has_reported(node)) else {
+        let Some(report) = node.report.as_ref().filter(|_| node.has_reported()) else {
             column.in_all_shares.worsen(Commit, Standing::Unproved);
             return column;
         };
-        for found in findings.iter().filter(|found| concerns(found, node)) {
+        for found in findings.iter().filter(|found| node.is_concerned_by(found)) {
             if found.shares.is_empty() {
                 column.in_all_shares.apply(found);
             }
             found.shares.iter().for_each(|share| column.in_shares.entry(share).or_default().apply(found));
         }
         let is_blocked = column.in_all_shares.refutes(TO_BE_READY);
+        let cannot_rehearse = column.in_all_shares.worst(&[Share]) == Standing::Standby;
         for obligation in ALL {
-            for check in checks(*obligation, report) {
-                let standing = match age(report, *check) {
+            for check in Check::needed_for(*obligation, report) {
+                let standing = match age(report, check) {
                     Some(_) => Standing::Proved,
                     // These two run whatever the state of `smbd` is.
-                    None if [Topic::Commit, Topic::SmbConf].contains(check) => Standing::Unproved,
+                    None if [Check::Commit, Check::SmbConf].contains(&check) => Standing::Unproved,
                     None if !node.up => Standing::Standby,
+                    None if cannot_rehearse && [Check::Share, Check::Reclaim].contains(&check) => {
+                        Standing::Standby
+                    }
                     None if is_blocked => Standing::Untried,
                     None => Standing::Unproved,
                 };
@@ -237,8 +246,8 @@ impl<'a> Column<'a> {
         }
         // The node has proved all that can be proved without mounting the volume.
         if report.standby_shares.iter().any(|it| it == share) {
-            let of_node = self.in_all_shares.0;
-            for (cell, of_node) in cells.0.iter_mut().zip(of_node) {
+            let of_node = self.in_all_shares.standings;
+            for (cell, of_node) in cells.standings.iter_mut().zip(of_node) {
                 if *cell == Standing::Standby {
                     *cell = of_node.max(Standing::Proved);
                 }
@@ -249,16 +258,17 @@ impl<'a> Column<'a> {
 }
 
 /// The age of a check's result in ms. `None` if it has no recent result.
-fn age(report: &NodeReport, check: Topic) -> Option<u64> {
-    let proof = report.proofs.iter().find(|proof| proof.check == check.id())?;
-    Some(proof.tried_ms_ago).filter(|age| *age < COUNTS_FOR_MS)
+fn age(report: &NodeReport, check: Check) -> Option<u64> {
+    let proof = report.proofs.iter().find(|proof| proof.check == check.name())?;
+    Some(proof.tried_ms_ago)
+        .filter(|age| check.lifetime().is_none_or(|lifetime| Duration::from_millis(*age) < lifetime))
 }
 
 /// Whether a peer has connected to the node. It has to if both have an address in the clients' network,
 /// unless they may be at different sites.
-fn reached(node: &NodeStatus, nodes: &[NodeStatus]) -> Standing {
+fn reached(node: &Node, nodes: &[Node]) -> Standing {
     let listens = |report: &&NodeReport| !report.smb_address.is_empty();
-    let others = nodes.iter().filter(|other| other.node_id != node.node_id && are_at_one_site(other, node));
+    let others = nodes.iter().filter(|other| other.node_id != node.node_id && other.site() == node.site());
     let mut peers = others.filter_map(|other| other.report.as_ref()).filter(listens).peekable();
     let Some(report) = node.report.as_ref().filter(listens).filter(|_| peers.peek().is_some()) else {
         return Standing::Unspecified;
@@ -271,14 +281,15 @@ fn reached(node: &NodeStatus, nodes: &[NodeStatus]) -> Standing {
 }
 
 /// Whether the sidecar has tried to read `smb.conf`, if it has a Samba.
-pub(crate) fn has_started(node: &NodeStatus) -> bool {
-    let has_read = |report: &NodeReport| report.proofs.iter().any(|it| it.check == Topic::SmbConf.id());
+pub(crate) fn has_started(node: &Node) -> bool {
+    let has_read = |report: &NodeReport| report.proofs.iter().any(|it| it.check == Check::SmbConf.name());
     node.report.as_ref().is_some_and(|report| !report.has_samba || has_read(report))
 }
 
-/// The first check that `node` lacks for one of its unproved obligations.
-pub(crate) fn missing_check(node: &NodeStatus) -> Option<Topic> {
+/// The first check that `node` lacks for one of the obligations that are unproved in `cells`.
+pub(crate) fn missing_check(node: &Node, cells: &Cells) -> Option<Check> {
     let report = node.report.as_ref()?;
-    let unproved = node.obligations.iter().filter(|cell| cell.standing() == Standing::Unproved);
-    unproved.flat_map(|cell| checks(cell.obligation(), report)).copied().find(|it| age(report, *it).is_none())
+    let unproved = ALL.iter().filter(|obligation| cells.worst(&[**obligation]) == Standing::Unproved);
+    let mut needed = unproved.flat_map(|obligation| Check::needed_for(*obligation, report));
+    needed.find(|check| age(report, *check).is_none())
 }

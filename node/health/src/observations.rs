@@ -1,195 +1,251 @@
-//! Checks of this machine that may block, because they run programs or access other file systems.
-//!
-//! Each *probe* runs periodically on a blocking thread, and caches its findings and facts here. So no report
-//! or request waits for a probe. A probe that hangs, or has no result yet, gives no proof.
+//! The table of this node's observations. Checks write it, and no reader ever waits for a check.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use proto::pb::ops::v1::{Facts, Finding, Obligation, Proof};
-use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
+use proto::pb::ops::v1::{CheckResult, Finding};
+use tokio::sync::watch;
 use tracing::warn;
 
-use crate::health_warning::{Effect, Topic};
-use crate::{os, tasks};
+use crate::observation::{Found, Impact, Observation, Outcome, Reading, Scope, row_of};
+use crate::probe::{self, Probe, Suspects};
+use crate::registry::{Check, Timing};
+use crate::topic::Effect;
 
-/// A probe that has run for this long is reported as hung.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the other nodes believe a report. An observation is therefore left out of the reports this long
+/// before its lifetime ends. Normally a report is replaced sooner: the next one is requested within 1 s, and
+/// takes at most 1 s to arrive.
+pub(crate) const REPORT_LIFETIME: Duration = Duration::from_secs(3);
 
-/// To limit the load from a slow probe, the pause after each run is at least this many times as long as the
-/// run took, up to [`PAUSE_MAX`].
-const PAUSE_FACTOR: u32 = 10;
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// An attempt that has announced its start, and has run for this long, counts as hung.
+pub(crate) const HUNG_AFTER: Duration = Duration::from_secs(15);
 
-/// The result of a probe.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Found {
-    /// The problems of this node.
-    pub findings: Vec<Finding>,
-    /// The values that must be equal on all nodes.
-    pub facts: Vec<Facts>,
-    /// If the probe used cached input, such as the list of shares, the time at which that input was read.
-    pub read_at: Option<Instant>,
+/// The longest gap between two runs of a probe that still counts as continuous observation. A fault could go
+/// unnoticed during a longer gap.
+const GAP_MAX: Duration = Duration::from_secs(3);
+
+/// The newest observation of each check in each of its scopes.
+#[derive(Debug, Default)]
+pub struct Observations {
+    pub(crate) table: Mutex<Table>,
+    /// The suspect probes, computed from the reports of all nodes. They run more often, and are always
+    /// reported.
+    pub suspects: watch::Sender<Suspects>,
 }
 
-impl From<Option<Finding>> for Found {
-    fn from(finding: Option<Finding>) -> Self {
-        Self { findings: Vec::from_iter(finding), ..Self::default() }
-    }
-}
-
-/// The newest results of all probes.
 #[derive(Debug, Default)]
-pub struct Survey(Mutex<Results>);
-
-#[derive(Debug, Default)]
-struct Results {
-    probes: BTreeMap<Topic, Probed>,
+pub(crate) struct Table {
+    pub(crate) rows: BTreeMap<(Check, Scope), Row>,
     /// See `NodeReport.facts_version`.
-    facts_version: u64,
+    pub(crate) facts_version: u64,
 }
 
-#[derive(Debug, Default)]
-struct Probed {
-    found: Option<Arc<Found>>,
+/// An observation, and what is known of its check's progress.
+#[derive(Debug)]
+pub(crate) struct Row {
+    pub(crate) last: Observation,
+    /// When the lifetime of the row began. `None` while the check is not expected to run.
+    counted_from: Option<Instant>,
     running_since: Option<Instant>,
-    /// The start time of the latest attempt.
-    tried_at: Option<Instant>,
+    pub(crate) trend: Option<Trend>,
 }
 
-impl Probed {
-    fn hangs(&self) -> bool {
-        self.running_since.is_some_and(|since| since.elapsed() >= ANSWER_TIMEOUT)
+/// The history of a probe, as far as remediation needs it. `pb::Check` documents the times.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Trend {
+    pub(crate) result: CheckResult,
+    pub(crate) tried_at: Instant,
+    pub(crate) changed_at: Instant,
+    pub(crate) resumed_at: Instant,
+    pub(crate) has_failed: bool,
+    /// An id for the object that the probe tested when it last succeeded, such as a share's root directory.
+    /// `None` if the probe has never succeeded.
+    pub(crate) worked_as: Option<u32>,
+}
+
+impl Observations {
+    /// Announces that a periodic check starts now. What it backs is unproved until its first result.
+    pub fn expect(&self, check: Check, now: Instant) {
+        self.table.lock().row(check, Scope::Node).counted_from.get_or_insert(now);
     }
-}
 
-impl Survey {
-    /// Runs `probe` now and after each pause, until `stop` is cancelled.
-    pub fn start(
-        self: &Arc<Self>,
-        what: Topic,
-        pause: Duration,
-        stop: &CancellationToken,
-        mut probe: impl FnMut() -> Found + Send + 'static,
-    ) {
-        self.0.lock().probes.insert(what, Probed::default());
-        let survey = Arc::clone(self);
-        let repeat = async move {
-            loop {
-                let survey = Arc::clone(&survey);
-                let started_at = Instant::now();
-                survey.0.lock().probes.entry(what).or_default().running_since = Some(started_at);
-                let is_urgent;
-                (probe, is_urgent) = os::run_detached(move || {
-                    let found = probe();
-                    // Do not back off after a slow run while this node is unable to serve clients. We must
-                    // notice its recovery before a cluster manager moves the clients away.
-                    let is_urgent = found
-                        .findings
-                        .iter()
-                        .any(|it| Effect::of(it).refutes(&[Obligation::Service, Obligation::Logon]));
-                    survey.prove(what, started_at, found);
-                    (probe, is_urgent)
-                })
-                .await;
-                let backoff = (started_at.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX);
-                sleep(if is_urgent { pause } else { pause.max(backoff) }).await;
+    /// Announces an attempt, so that it counts as hung after seconds, and not only after its lifetime.
+    pub(crate) fn begin(&self, check: Check, now: Instant) {
+        self.table.lock().row(check, Scope::Node).running_since = Some(now);
+    }
+
+    /// Records the result of an attempt that began at `tried_at`, and logs the findings that are new.
+    pub fn record(&self, check: Check, tried_at: Instant, found: impl Into<Found>) {
+        let found = Arc::new(found.into());
+        let before = self.table.lock().put(check, Scope::Node, Some(tried_at), Arc::clone(&found));
+        let known = BTreeSet::from_iter(before.findings.iter().map(|finding| &finding.text));
+        for finding in &found.findings {
+            if !known.contains(&finding.text) && Effect::of(finding) != Effect::Note {
+                warn!("{}", finding.text);
             }
-        };
-        tasks::spawn_until(stop, "probe", repeat);
+        }
     }
 
-    /// Replaces the probe result for the topic `what`, and logs any findings that are new.
-    pub fn set(&self, what: Topic, found: Found) {
-        self.prove(what, Instant::now(), found);
+    /// Like [`Self::record`], for a result that is true now.
+    pub fn set(&self, check: Check, found: impl Into<Found>) {
+        self.record(check, Instant::now(), found);
     }
 
-    /// Discards a result that is no longer valid.
-    pub fn forget(&self, what: Topic) {
-        self.replace(what, None, Found::default());
+    /// Records findings whose texts change all the time, and so are not logged. `tried_at` is `None` if the
+    /// check has no result yet.
+    pub fn sample(&self, check: Check, tried_at: Option<Instant>, findings: Vec<Finding>) {
+        self.table.lock().put(check, Scope::Node, tried_at, Arc::new(findings.into()));
     }
 
-    /// Like [`Self::set`], but records `began_at` as the time of the attempt.
-    pub fn prove(&self, what: Topic, began_at: Instant, found: Found) {
-        self.replace(what, Some(began_at), found);
+    /// Records that a check has run now, and has nothing to change in its last result.
+    pub fn renew(&self, check: Check) {
+        let mut table = self.table.lock();
+        let value = Arc::clone(&table.row(check, Scope::Node).last.value);
+        table.put(check, Scope::Node, Some(Instant::now()), value);
     }
 
-    /// The probes that have a result and do not hang, each with the time of its last run.
-    pub fn proofs(&self) -> Vec<Proof> {
-        let proof = |(what, probed): (&Topic, &Probed)| {
-            let tried_at = probed.tried_at.filter(|_| !probed.hangs())?;
-            Some(Proof { check: what.id().into(), tried_ms_ago: statedb::Millis::from(tried_at.elapsed()).0 })
-        };
-        self.0.lock().probes.iter().filter_map(proof).collect()
+    /// Records the result of a probe that has no findings of its own. While an attempt hangs, the caller
+    /// repeats this with the current time as `tried_at`.
+    pub fn record_probe(&self, probe: &Probe, tried_at: Instant, impact: Impact) {
+        let (check, scope) = row_of(probe);
+        self.table.lock().put(check, scope, Some(tried_at), Arc::new(impact.into()));
     }
 
-    fn replace(&self, what: Topic, tried_at: Option<Instant>, found: Found) {
-        let before =
-            self.0.lock().probes.get(&what).and_then(|probed| probed.found.clone()).unwrap_or_default();
-        let new = found.findings.iter().filter(|finding| !before.findings.contains(finding));
-        new.filter(|finding| Effect::of(finding) != Effect::Note)
-            .for_each(|finding| warn!("{}", finding.text));
-        let has_new_facts = before.facts != found.facts;
-        let mut results = self.0.lock();
-        results.probes.insert(what, Probed { found: Some(Arc::new(found)), running_since: None, tried_at });
+    /// Forgets a probe completely, because the thing that it tests was removed or replaced.
+    pub fn forget_probe(&self, probe: &Probe) {
+        self.table.lock().rows.remove(&row_of(probe));
+    }
+
+    /// Discards the results of a check that cannot run now, but remembers whether its probes have ever
+    /// succeeded.
+    pub fn suspend(&self, check: Check) {
+        let mut table = self.table.lock();
+        let mut had_facts = false;
+        for row in table.rows.values_mut().filter(|row| row.last.check == check) {
+            had_facts |= !row.last.value.facts.is_empty();
+            let mut trend = row.trend;
+            trend.iter_mut().for_each(|trend| trend.result = CheckResult::Unspecified);
+            *row = Row { trend, ..Row::new(check, row.last.scope.clone()) };
+        }
+        if had_facts {
+            table.change_facts_version();
+        }
+    }
+
+    /// The last reading of a check, unless that is not current.
+    pub fn reading(&self, check: Check) -> Option<Reading> {
+        let table = self.table.lock();
+        let row = table.rows.get(&(check, Scope::Node)).filter(|row| row.is_current(Instant::now()))?;
+        row.last.value.reading.clone()
+    }
+
+    /// See `NodeReport.facts_version`.
+    pub fn facts_version(&self) -> u64 {
+        self.table.lock().facts_version
+    }
+
+    /// For each periodic check that has been started, its worst outcome in any scope.
+    pub fn outcomes(&self, now: Instant) -> BTreeMap<Check, Outcome> {
+        let mut outcomes = BTreeMap::new();
+        for row in self.table.lock().rows.values() {
+            if matches!(row.last.check.timing(), Timing::Periodic { .. }) {
+                let worst = outcomes.entry(row.last.check).or_insert(Outcome::Passed);
+                *worst = row.outcome(now).max(*worst);
+            }
+        }
+        outcomes
+    }
+}
+
+impl Table {
+    fn row(&mut self, check: Check, scope: Scope) -> &mut Row {
+        self.rows.entry((check, scope)).or_insert_with_key(|(check, scope)| Row::new(*check, scope.clone()))
+    }
+
+    /// Replaces an observation, and returns the value of the earlier one.
+    pub(crate) fn put(
+        &mut self,
+        check: Check,
+        scope: Scope,
+        tried_at: Option<Instant>,
+        value: Arc<Found>,
+    ) -> Arc<Found> {
+        let row = self.row(check, scope);
+        row.trend =
+            value.impact.as_ref().zip(tried_at).map(|(impact, at)| Trend::after(row.trend, at, impact));
+        row.counted_from = tried_at;
+        row.running_since = None;
+        row.last.tried_at = tried_at;
+        row.last.outcome = if tried_at.is_some() { value.outcome() } else { Outcome::Untried };
+        let has_new_facts = row.last.value.facts != value.facts;
+        let before = std::mem::replace(&mut row.last.value, value);
         if has_new_facts {
-            // The version is random, so that a restarted sidecar does not reuse an earlier version.
-            results.facts_version = rand::random_range(1..u64::MAX);
+            self.change_facts_version();
         }
+        before
     }
 
-    /// The age of the input data that the probe for `what` used for its current result. See
-    /// [`Found::read_at`].
-    pub fn input_age(&self, what: Topic) -> Option<Duration> {
-        Some(self.0.lock().probes.get(&what)?.found.as_ref()?.read_at?.elapsed())
-    }
-
-    /// The findings of all probes. A probe that hangs keeps those of its last run.
-    pub fn findings(&self) -> Vec<Finding> {
-        let mut all = Vec::new();
-        for (what, probed) in &self.0.lock().probes {
-            all.extend(probed.found.iter().flat_map(|found| found.findings.clone()));
-            if probed.hangs() {
-                let text =
-                    format!("its check {:?} gets no answer: look for a file system that hangs", what.id());
-                all.push(Topic::Unverified.finding(text));
-            }
-        }
-        all
-    }
-
-    /// Returns the version of the facts. Also returns the facts of all probes if `is_wanted(version)` is
-    /// true.
-    pub fn facts(&self, is_wanted: impl FnOnce(u64) -> bool) -> (u64, Vec<Facts>) {
-        let results = self.0.lock();
-        let found = results.probes.values().filter_map(|probed| probed.found.as_ref());
-        let facts =
-            is_wanted(results.facts_version).then(|| found.flat_map(|found| found.facts.clone()).collect());
-        (results.facts_version, facts.unwrap_or_default())
+    fn change_facts_version(&mut self) {
+        // The version is random, so that a restarted sidecar does not reuse an earlier version.
+        self.facts_version = rand::random_range(1..u64::MAX);
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+impl Row {
+    fn new(check: Check, scope: Scope) -> Self {
+        let last =
+            Observation { check, scope, outcome: Outcome::Untried, tried_at: None, value: Arc::default() };
+        Self { last, counted_from: None, running_since: None, trend: None }
+    }
 
-    #[test]
-    fn a_probe_without_a_recent_answer_gives_no_proof_and_keeps_its_findings() {
-        let survey = Survey::default();
-        let now = Instant::now();
-        let found = Some(Arc::new(Some(Topic::Space.finding("full")).into()));
-        for (tried_at, running_since, proofs, findings) in [
-            (None, Some(now), 0, 1),
-            (Some(now), None, 1, 1),
-            (Some(now), Some(now), 1, 1),
-            (Some(now), Some(now - ANSWER_TIMEOUT), 0, 2),
-        ] {
-            let probed = Probed { found: found.clone(), running_since, tried_at };
-            survey.0.lock().probes.insert(Topic::Space, probed);
-            assert_eq!((survey.proofs().len(), survey.findings().len()), (proofs, findings));
+    /// Whether the row has a result that a report may vouch for.
+    pub(crate) fn is_current(&self, now: Instant) -> bool {
+        self.last.tried_at.is_some() && !self.is_stuck(now) && !self.has_expired(now)
+    }
+
+    /// Whether the check is meant to run, and has no such result.
+    pub(crate) fn is_missed(&self, now: Instant) -> bool {
+        self.counted_from.is_some() && !self.is_current(now)
+    }
+
+    /// Whether an attempt has announced its start long ago, and has not returned.
+    pub(crate) fn is_stuck(&self, now: Instant) -> bool {
+        self.running_since.is_some_and(|since| now - since >= HUNG_AFTER)
+    }
+
+    pub(crate) fn has_expired(&self, now: Instant) -> bool {
+        let period = self.counted_from.zip(self.last.check.lifetime());
+        period.is_some_and(|(from, lifetime)| now - from + REPORT_LIFETIME >= lifetime)
+    }
+
+    fn outcome(&self, now: Instant) -> Outcome {
+        if self.is_stuck(now) || self.has_expired(now) { Outcome::Hung } else { self.last.outcome }
+    }
+}
+
+impl Trend {
+    fn after(before: Option<Self>, tried_at: Instant, impact: &Impact) -> Self {
+        let result = impact.result;
+        // Errors and timeouts count as one continuous outage, because broken storage may alternate between
+        // them.
+        let continued = before.filter(|before| {
+            before.result == result || (probe::is_outage(before.result) && probe::is_outage(result))
+        });
+        // A new result counts from the start of this run. If the run hung first, the result counts only from
+        // the last time at which the hang was recorded.
+        let new_since = before.map_or(tried_at, |before| before.tried_at.max(tried_at));
+        let worked_as = impact.worked_as.or(before.and_then(|before| before.worked_as));
+        Self {
+            result,
+            tried_at,
+            changed_at: continued.map_or(new_since, |before| before.changed_at),
+            resumed_at: before
+                .filter(|before| tried_at - before.tried_at <= GAP_MAX)
+                .map_or(tried_at, |before| before.resumed_at),
+            has_failed: probe::is_fault(result) || before.is_some_and(|before| before.has_failed),
+            worked_as: worked_as.or((result == CheckResult::Works).then_some(0)),
         }
     }
 }

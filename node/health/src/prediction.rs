@@ -21,6 +21,8 @@ pub struct Servers {
     closes_locked_opens: bool,
     /// The opens whose rehearsal fails even on their own node.
     refused: BTreeSet<u64>,
+    /// See `NodeReport.in_renamed_folders`.
+    in_renamed_folders: BTreeSet<u64>,
     /// See `NodeReport.clients_at_fixed_addresses`.
     at_fixed_addresses: BTreeSet<(NodeId, u64)>,
 }
@@ -37,6 +39,7 @@ impl Servers {
                     .at_fixed_addresses
                     .extend(report.clients_at_fixed_addresses.iter().map(|it| (node, *it)));
             }
+            servers.in_renamed_folders.extend(&report.in_renamed_folders);
             servers.needs_sole_open |= report.needs_sole_open;
             servers.closes_locked_opens |= report.closes_locked_opens;
             servers.refused.extend(report.own_handles.iter().filter(|(_, works)| !**works).map(|(id, _)| id));
@@ -70,6 +73,12 @@ impl Servers {
                 OplockState::Breaking => Survival::Breaking,
             },
             _ if self.closes_locked_opens && description.locks_without_write_caching() => Survival::Locked,
+            // Samba compares the client's path only for a lease. It finds the file by its inode otherwise.
+            _ if description.oplock.lease().is_some()
+                && self.in_renamed_folders.contains(&description.durable_file_id.0) =>
+            {
+                Survival::FolderRenamed
+            }
             Some(CloseReason::Dirty) => Survival::Dirty,
             Some(_) => Survival::Stale,
             None if self.refused.contains(&description.durable_file_id.0) => Survival::Refused,
@@ -95,7 +104,9 @@ pub fn is_lost_in_drain(survival: Survival) -> Option<bool> {
     match survival {
         // A drain syncs the files.
         Survival::Survives | Survival::Dirty => None,
-        Survival::NoHandleCaching | Survival::Locked | Survival::FixedAddress => Some(true),
+        Survival::NoHandleCaching | Survival::Locked | Survival::FixedAddress | Survival::FolderRenamed => {
+            Some(true)
+        }
         _ => Some(false),
     }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use proto::pb::ops::v1::NodeStatus;
+use crate::fitness::Judged;
 
 /// The nodes that could take over, when last some could and no failover was in progress.
 #[derive(Debug, Default)]
@@ -24,21 +24,21 @@ pub enum Yield {
 
 impl AbleNodes {
     /// Takes in the nodes of a new verdict. Returns why `own` has to yield to another node, if it has to.
-    pub fn update(&mut self, nodes: &[NodeStatus], own: &NodeStatus, is_failing_over: bool) -> Option<Yield> {
-        let able = BTreeSet::from_iter(nodes.iter().filter(|it| it.can_take_over).map(|it| it.node_id));
+    pub fn update(&mut self, nodes: &[Judged], own: &Judged, is_failing_over: bool) -> Option<Yield> {
+        let able =
+            BTreeSet::from_iter(nodes.iter().filter(|it| it.fitness.can_take_over).map(|it| it.node_id));
         // A death can stop all checks before it is noticed.
         if !is_failing_over && !able.is_empty() {
             self.0 = able;
         }
-        let is_in_service =
-            |it: &NodeStatus| it.up && it.is_reachable && it.drain.is_none() && !it.is_unhealthy;
+        let is_in_service = |it: &Judged| it.up && it.is_reachable && it.drain.is_none() && !it.is_unhealthy;
         let mut others = nodes.iter().filter(|node| node.node_id != own.node_id && is_in_service(node));
         if !others.any(|node| self.0.contains(&node.node_id)) {
             None
         } else if !self.0.contains(&own.node_id) {
             Some(Yield::Faulty)
         } else {
-            (is_failing_over && !own.can_take_over).then_some(Yield::Unconfirmed)
+            (is_failing_over && !own.fitness.can_take_over).then_some(Yield::Unconfirmed)
         }
     }
 }
@@ -46,16 +46,15 @@ impl AbleNodes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{Fitness, Node};
 
     /// Why the first node yields after these verdicts. Each has one letter for each node: `a` if it is
     /// able to take over, `u` if it is unable, and `d` if it has just died.
     fn yields(verdicts: &str) -> Option<Yield> {
-        let node = |(node_id, state)| NodeStatus {
-            node_id,
-            up: true,
-            is_reachable: state != 'd',
-            can_take_over: state == 'a',
-            ..NodeStatus::default()
+        let node = |(node_id, state)| Judged {
+            node: Node { node_id, up: true, is_reachable: state != 'd', ..Node::default() },
+            fitness: Fitness { can_take_over: state == 'a', ..Fitness::default() },
+            ..Judged::default()
         };
         let mut able = AbleNodes::default();
         verdicts.split(' ').fold(None, |_, verdict| {

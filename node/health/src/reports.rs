@@ -4,20 +4,17 @@
 //! includes them only if the requester lacks their current version. This module compares the facts of the
 //! nodes again only after they have changed.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use health::facts::{self, Difference};
-use health::prediction::Census;
 use parking_lot::Mutex;
 use proto::pb::ops::v1::{Facts, NodeReport};
 use statedb::NodeId;
 use support::os;
 
-/// A node's report is ignored once it is this old. Normally it is replaced sooner: the next report is
-/// requested within 1 s, and takes at most 1 s to arrive.
-const AGE_MAX: Duration = Duration::from_secs(3);
+use crate::facts::{self, Difference};
+use crate::observations::REPORT_LIFETIME;
 
 /// How many response times are kept for each peer. The median is reported, so a single slow response has no
 /// effect.
@@ -29,25 +26,10 @@ const READING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The newest report that this node has received from each node.
 #[derive(Debug, Default)]
-pub(crate) struct Reports {
+pub struct Reports {
     known: Mutex<Known>,
     /// The recent response times of each peer, from oldest to newest.
     response_times: Mutex<BTreeMap<NodeId, VecDeque<Duration>>>,
-    /// The time at which the last exchange of reports ended. The mutex is held for the duration of an
-    /// exchange.
-    pub(super) exchanged_at: tokio::sync::Mutex<Option<Instant>>,
-    pub(super) counted: Mutex<Counted>,
-    /// For each node, the last log index as of which it had its clients, and how many of their opens were not
-    /// replicated then.
-    pub(super) never_durable: Mutex<BTreeMap<NodeId, (u64, u64)>>,
-    pub(super) able_nodes: Mutex<health::preference::AbleNodes>,
-}
-
-/// The last count of the replicated opens.
-#[derive(Debug, Default)]
-pub(super) struct Counted {
-    pub(super) census: Arc<Census>,
-    pub(super) at: Option<Instant>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -55,6 +37,8 @@ struct Known {
     of_nodes: BTreeMap<NodeId, Received>,
     differences: Arc<[Difference]>,
     offered: Arc<[String]>,
+    /// The shares that the main site has offered when it last reported any.
+    of_main_site: Arc<BTreeSet<String>>,
     /// For each share whose configuration differs between nodes, the time at which we first noticed that.
     differing_since: BTreeMap<String, Instant>,
 }
@@ -62,33 +46,36 @@ struct Known {
 /// A report that was received from a node. Its facts (the values that nodes compare with each other) are kept
 /// in a separate field, because later reports omit them unless they have changed.
 #[derive(Clone, Debug)]
-pub(super) struct Received {
-    pub(super) report: NodeReport,
+pub struct Received {
+    /// The report, without its facts.
+    pub report: NodeReport,
     /// How far the sender's clock is ahead of ours, in milliseconds. It is negative if that clock is behind.
-    pub(super) clock_ahead_ms: i64,
+    pub clock_ahead_ms: i64,
     asked_at: Instant,
     facts: Arc<[Facts]>,
 }
 
 /// The unexpired report of each node, and the differences between the nodes.
-pub(super) struct Current {
-    pub(super) of_nodes: BTreeMap<NodeId, Received>,
-    pub(super) differences: Arc<[Difference]>,
-    /// See [`facts::offered`].
-    pub(super) offered: Arc<[String]>,
+pub struct Current {
+    /// The reports, by their senders.
+    pub of_nodes: BTreeMap<NodeId, Received>,
+    /// See [`facts::compare`].
+    pub differences: Arc<[Difference]>,
+    /// See `Evidence::offered`.
+    pub offered: Arc<[String]>,
 }
 
 impl Reports {
     /// The version of `node`'s facts that is cached here. 0 if none are cached.
-    pub(super) fn facts_version(&self, node: NodeId) -> u64 {
+    pub fn facts_version(&self, node: NodeId) -> u64 {
         self.known.lock().of_nodes.get(&node).map_or(0, |received| received.report.facts_version)
     }
 
     /// Replaces all cached reports with `reports`. `asked_at` is when they were requested.
-    pub(super) async fn replace(&self, reports: BTreeMap<NodeId, NodeReport>, asked_at: Instant) {
+    pub async fn replace(&self, reports: BTreeMap<NodeId, NodeReport>, asked_at: Instant) {
         let now_ms = os::unix_ms();
         let asked_ms = now_ms.saturating_sub(statedb::Millis::from(asked_at.elapsed()).0);
-        let Known { of_nodes: before, mut differences, mut offered, differing_since } =
+        let Known { of_nodes: before, mut differences, mut offered, mut of_main_site, differing_since } =
             self.known.lock().clone();
         let mut is_changed = !before.keys().eq(reports.keys());
         let received = reports.into_iter().map(|(node, mut report)| {
@@ -116,9 +103,15 @@ impl Reports {
                 for (node, facts) in &remote {
                     differences.extend(facts::compare_remote(main(), (*node, facts)));
                 }
-                (differences.into(), facts::offered(all.iter().map(|(_, facts)| &facts[..])).into())
+                let now_offered = facts::offered(main().map(|(_, facts)| facts));
+                // While no file server of the main site reports, its shares are served nowhere. They must
+                // not vanish from the status. A remote node has them in its `smb.conf` too.
+                let of_remote = facts::offered(remote.iter().map(|(_, facts)| &facts[..]));
+                let of_remote = of_remote.filter(|_| now_offered.is_none()).unwrap_or_default();
+                let of_main_site = now_offered.map_or(of_main_site, Arc::new);
+                (differences.into(), of_main_site.union(&of_remote).cloned().collect(), of_main_site)
             };
-            (differences, offered) = os::run_blocking(compare).await;
+            (differences, offered, of_main_site) = os::run_blocking(compare).await;
         }
         let shares =
             differences.iter().filter(|found| found.is_of_smb_conf).flat_map(|found| &found.subjects);
@@ -126,12 +119,12 @@ impl Reports {
             (share.clone(), differing_since.get(share).copied().unwrap_or_else(Instant::now))
         };
         let differing_since = shares.map(since).collect();
-        *self.known.lock() = Known { of_nodes, differences, offered, differing_since };
+        *self.known.lock() = Known { of_nodes, differences, offered, of_main_site, differing_since };
     }
 
     /// Whether it is too early to report that a share's configuration differs between nodes. That is the case
     /// while the difference is recent, and some node has not reread `smb.conf` since it appeared.
-    pub(super) fn awaits_readings(&self) -> bool {
+    pub fn awaits_readings(&self) -> bool {
         let known = self.known.lock();
         let Some(lasted) = known.differing_since.values().map(Instant::elapsed).max() else { return false };
         let is_older = |received: &Received| {
@@ -141,11 +134,12 @@ impl Reports {
     }
 
     /// How long ago a node's report was requested.
-    pub(super) fn age(&self, node: NodeId) -> Duration {
-        self.known.lock().of_nodes.get(&node).map_or(AGE_MAX, |received| received.asked_at.elapsed())
+    pub fn age(&self, node: NodeId) -> Duration {
+        self.known.lock().of_nodes.get(&node).map_or(REPORT_LIFETIME, |received| received.asked_at.elapsed())
     }
 
-    pub(super) fn note_response_time(&self, node: NodeId, time: Duration) {
+    /// Records how long a node has taken to answer the request for its report.
+    pub fn note_response_time(&self, node: NodeId, time: Duration) {
         let mut all = self.response_times.lock();
         let times = all.entry(node).or_insert_with(|| [Duration::ZERO; RESPONSE_TIMES].into());
         times.pop_front();
@@ -153,25 +147,24 @@ impl Reports {
     }
 
     /// Returns the median of the times that `node` took to answer our recent requests for its report.
-    pub(super) fn response_time(&self, node: NodeId) -> Duration {
+    pub fn response_time(&self, node: NodeId) -> Duration {
         let mut times = Vec::from(self.response_times.lock().get(&node).cloned().unwrap_or_default());
         times.sort_unstable();
         times.get(RESPONSE_TIMES / 2).copied().unwrap_or_default()
     }
 
     /// The reports that have not expired, and the differences between them.
-    pub(super) fn current(&self) -> Current {
+    pub fn current(&self) -> Current {
         let Known { mut of_nodes, differences, offered, .. } = self.known.lock().clone();
-        of_nodes.retain(|_, received| received.asked_at.elapsed() < AGE_MAX);
+        of_nodes.retain(|_, received| received.asked_at.elapsed() < REPORT_LIFETIME);
         Current { of_nodes, differences, offered }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use support::health_warning::{Kind, Topic};
-
     use super::*;
+    use crate::{Kind, Topic};
 
     const NAME: Kind =
         Kind { topic: Topic::Share, what: "the name", advice: "", is_of_shares: false, is_complete: true };
@@ -195,11 +188,31 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn the_shares_stay_listed_while_no_server_of_the_main_site_reports() {
+        let server = |facts_version, is_remote, shares: &str| {
+            let facts = vec![Kind { is_of_shares: true, ..NAME }.facts(shares.split(' ').map(|it| (it, "")))];
+            (NodeId(facts_version), NodeReport { facts, is_remote, ..report(facts_version, None) })
+        };
+        let remote = || server(3, true, "a c");
+        let reports = Reports::default();
+        for (received, expected) in [
+            (vec![remote()], "a c"),
+            (vec![server(1, false, "a b"), remote()], "a b"),
+            (vec![remote()], "a b c"),
+            (vec![], "a b"),
+            (vec![server(2, false, "b"), remote()], "b"),
+        ] {
+            reports.replace(received.into_iter().collect(), Instant::now()).await;
+            assert_eq!(reports.current().offered.join(" "), expected);
+        }
+    }
+
+    #[tokio::test]
     async fn an_old_or_missing_report_does_not_count() {
         let reports = Reports::default();
         let one = || BTreeMap::from([(NodeId(1), report(1, None))]);
         for (received, age, current) in
-            [(one(), Duration::ZERO, 1), (BTreeMap::new(), Duration::ZERO, 0), (one(), AGE_MAX, 0)]
+            [(one(), Duration::ZERO, 1), (BTreeMap::new(), Duration::ZERO, 0), (one(), REPORT_LIFETIME, 0)]
         {
             reports.replace(received, Instant::now() - age).await;
             assert_eq!(reports.current().of_nodes.len(), current);

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use proto::pb::ops::v1::{Awaited, NodeStatus, Obligation, Outlook, Service, ShareStatus, Standing, Wait};
+use proto::pb::ops::v1::{Awaited, Finding, Obligation, Outlook, Service, ShareStatus, Standing, Wait};
 use statedb::Site;
 
-use crate::table::{ALL, Cells, OF_ANY_NODE, OF_SOURCE, Row, TO_SERVE};
-use crate::{Evidence, has_reported, has_samba, is_file_server, is_out_of_service, majority, site_of};
+use crate::evidence::Evidence;
+use crate::fitness::Judged;
+use crate::obligations::{ALL, Cells, OF_ANY_NODE, OF_SOURCE, Row, TO_SERVE};
 
 /// The verdict on one share.
 pub(crate) struct Answer {
@@ -21,38 +22,41 @@ pub(crate) struct Answer {
 }
 
 /// A node with its cells in one share.
-type Entry<'a> = (&'a NodeStatus, &'a Cells);
+type Entry<'a> = (&'a Judged, &'a Cells);
 
 /// The evidence, after its nodes have been judged.
 pub(crate) struct Cluster<'a> {
     evidence: &'a Evidence<'a>,
+    nodes: &'a [Judged],
     /// How many votes the quorum can do without.
     spare_votes: usize,
-    needs_smbd: bool,
     steers_clients: bool,
+    /// The pairs of voters that cannot replicate to each other, if the quorum has only one vote to spare.
+    broken_links: Vec<[u64; 2]>,
 }
 
 impl<'a> Cluster<'a> {
-    pub(crate) fn of(evidence: &'a Evidence<'a>) -> Self {
-        let votes = evidence.nodes.iter().filter(|node| node.votes && evidence.has_quorum).count();
-        let spare_votes = votes.saturating_sub(majority(&evidence.nodes));
-        Self {
-            evidence,
-            spare_votes,
-            needs_smbd: evidence.needs_smbd(),
-            steers_clients: evidence.steers_clients(),
-        }
+    pub(crate) fn of(evidence: &'a Evidence<'a>, nodes: &'a [Judged], findings: &[Finding]) -> Self {
+        let votes = nodes.iter().filter(|node| node.fitness.votes && evidence.has_quorum).count();
+        let spare_votes = votes.saturating_sub(evidence.majority());
+        let is_voter = |id: &u64| nodes.iter().any(|node| node.node_id == *id && node.fitness.votes);
+        // With more voters, a third one can lead the two.
+        let links = findings.iter().filter(|found| votes == 3 && spare_votes == 1 && !found.is_doubt);
+        let links =
+            links.flat_map(|found| found.node_ids.iter().filter_map(|id| Some([*id, found.peer_id?])));
+        let broken_links = links.filter(|ends| ends.iter().all(is_voter)).collect();
+        Self { broken_links, evidence, spare_votes, nodes, steers_clients: evidence.steers_clients() }
     }
 
     pub(crate) fn answer(&self, row: &Row<'_>) -> Answer {
         let (entries, elsewhere): (Vec<_>, Vec<_>) =
-            self.evidence.nodes.iter().zip(&row.cells).partition(|(node, _)| site_of(node) == row.site);
+            self.nodes.iter().zip(&row.cells).partition(|(node, _)| node.site() == row.site);
         let placement = self.evidence.placements.get(&row.share);
         let owner = self.evidence.serving.get(&row.share).copied();
         let addresses =
             if row.site == Site::MAIN { self.evidence.addresses_of(&row.share) } else { Vec::new() };
         // The census may be some seconds old.
-        let has_opens = |node: &NodeStatus| {
+        let has_opens = |node: &Judged| {
             node.opens > 0 && row.census.is_some_and(|census| census.holders.contains(&node.node_id))
         };
         let has_clients = |(node, _): &Entry<'_>| {
@@ -84,6 +88,16 @@ impl<'a> Cluster<'a> {
         // A volume that moves is absent too while it has no clients. A difference between the nodes counts.
         let differs = entries.iter().any(|(_, cells)| cells.refutes(&[Obligation::Match]));
         let is_forgotten = row.is_absent && !differs;
+        // During a failover, what counts is its own end, and not what one more death would do.
+        let is_successor = |(node, cells): &Entry<'_>| {
+            node.fitness.is_in_service
+                && !node.is_unhealthy
+                && node.is_file_server()
+                && !cells.rules_out(&ALL[1..])
+        };
+        let is_taken_over = service == Service::FailingOver
+            && outlook == Outlook::NoSpare
+            && entries.iter().any(is_successor);
         let (opens, surviving) = row.census.map_or((0, 0), |census| (census.opens, census.surviving));
         Answer {
             status: ShareStatus {
@@ -92,7 +106,7 @@ impl<'a> Cluster<'a> {
                 opens,
                 service: service.into(),
                 outlook: outlook.into(),
-                would_survive: if outlook <= Outlook::Unverified { surviving } else { 0 },
+                would_survive: if outlook <= Outlook::Unverified || is_taken_over { surviving } else { 0 },
                 placement: placement.map(Into::into),
                 node_ids: fronts.iter().map(|(node, _)| node.node_id).collect(),
             },
@@ -102,9 +116,9 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Whether a node is a file server to which clients may go.
-    pub(crate) fn is_in_service(&self, node: &NodeStatus) -> bool {
-        has_reported(node) && (node.up || has_samba(node)) && !is_out_of_service(node, self.steers_clients)
+    /// Whether the two nodes that would be left after the death of `source` could not commit with each other.
+    fn cuts_survivors_of(&self, source: &Judged) -> bool {
+        self.broken_links.iter().any(|ends| !ends.contains(&source.node_id))
     }
 
     /// Whether the share is served, while no failover is in progress. `fronts` are the nodes to which its
@@ -140,8 +154,9 @@ impl<'a> Cluster<'a> {
         };
         if fronts.is_empty() && !has_free_address {
             // A client may choose any node. One without a report may well be serving.
-            let admits =
-                |(node, _): &&Entry<'_>| node.drain.is_none() && (node.is_ready || !has_reported(node));
+            let admits = |(node, _): &&Entry<'_>| {
+                node.drain.is_none() && (node.fitness.is_ready || !node.has_reported())
+            };
             return entries.iter().filter(admits).map(on).min().unwrap_or(Service::NotServed);
         }
         let services = fronts.iter().map(on).chain(has_free_address.then_some(Service::NotServed));
@@ -159,29 +174,44 @@ impl<'a> Cluster<'a> {
         elsewhere: &[Entry<'_>],
         fronts: &[Entry<'_>],
     ) -> (Outlook, usize) {
-        let candidates = Vec::from_iter(entries.iter().copied().filter(|(node, _)| self.is_in_service(node)));
-        let available = Vec::from_iter(candidates.iter().copied().filter(|entry| self.is_available(entry)));
+        let candidates =
+            Vec::from_iter(entries.iter().copied().filter(|(node, _)| node.fitness.is_in_service));
+        let available =
+            Vec::from_iter(candidates.iter().copied().filter(|(node, _)| node.fitness.is_available));
         let mut sources = Vec::from_iter(fronts.iter().copied().filter(|(node, _)| node.up));
         if sources.is_empty() {
             sources.clone_from(&available);
         }
         let fails_after = |source: &Entry<'_>| {
-            source.1.refutes(OF_SOURCE) || may_fail_at(&without(&candidates, source), self.steers_clients)
+            source.1.rules_out(OF_SOURCE)
+                || self.cuts_survivors_of(source.0)
+                || may_fail_at(&without(&candidates, source), self.steers_clients)
         };
         let all = || entries.iter().chain(elsewhere);
-        if all().any(|(_, cells)| cells.refutes(OF_ANY_NODE)) || sources.iter().any(fails_after) {
+        if all().any(|(_, cells)| cells.rules_out(OF_ANY_NODE)) || sources.iter().any(fails_after) {
             return (Outlook::WouldFail, 0);
         }
-        let successors = |source: &Entry<'_>| {
-            without(&available, source).iter().filter(|(_, cells)| !cells.refutes(ALL)).count()
-        };
         // Without any SMB service there is no handle to lose.
-        let only_votes = all().all(|(node, _)| !node.up && !has_samba(node) && node.drain.is_none());
-        let spares = sources.iter().map(successors).min().unwrap_or(if only_votes { usize::MAX } else { 0 });
-        let spares = spares.min(self.spare_votes);
+        let only_votes = all().all(|(node, _)| !node.up && !node.has_samba() && node.drain.is_none());
+        let spares_unless = |is_unfit: fn(&Cells, &[Obligation]) -> bool| {
+            let successors = |source: &Entry<'_>| {
+                without(&available, source).iter().filter(|(_, cells)| !is_unfit(cells, ALL)).count()
+            };
+            let spares = sources.iter().map(successors).min();
+            spares.unwrap_or(if only_votes { usize::MAX } else { 0 }).min(self.spare_votes)
+        };
+        if spares_unless(Cells::rules_out) == 0 {
+            return (Outlook::NoSpare, 0);
+        }
+        let spares = spares_unless(Cells::refutes);
+        if spares == 0 || all().any(|(_, cells)| cells.refutes(OF_ANY_NODE)) {
+            return (Outlook::Unverified, 0);
+        }
         let doubt = |(node, cells): &Entry<'_>| match () {
             () if available.iter().any(|(it, _)| it.node_id == node.node_id) => cells.worst_doubt(),
-            () if node.votes || (node.up && !has_reported(node)) => cells.worst(&[Obligation::Commit]),
+            () if node.fitness.votes || (node.up && !node.has_reported()) => {
+                cells.worst(&[Obligation::Commit])
+            }
             () => Standing::Unspecified,
         };
         // Only the public addresses keep clients away from such a node. Nothing proves that all use them.
@@ -192,20 +222,11 @@ impl<'a> Cluster<'a> {
                 && !without(&sources, entry).is_empty()
         };
         match all().map(doubt).max().unwrap_or_default() {
-            _ if spares == 0 => (Outlook::NoSpare, 0),
             Standing::Unproved | Standing::Refuted => (Outlook::Unverified, 0),
             Standing::Standby | Standing::Untried => (Outlook::Unverified, spares),
             _ if entries.iter().any(must_be_avoided) => (Outlook::Unverified, spares),
             Standing::Proved | Standing::Unspecified => (Outlook::Protected, spares),
         }
-    }
-
-    /// Whether a node would accept clients, whether or not it could then serve them.
-    fn is_available(&self, (node, cells): &Entry<'_>) -> bool {
-        is_file_server(node)
-            && !node.is_unhealthy
-            && (node.up || !self.needs_smbd)
-            && !cells.refutes(&[Obligation::Commit])
     }
 }
 
@@ -213,9 +234,9 @@ impl<'a> Cluster<'a> {
 /// clients use public addresses.
 fn may_fail_at(targets: &[Entry<'_>], are_steered: bool) -> bool {
     // A node that cannot take over leaves a public address to one that can.
-    let avoid_faults = are_steered && targets.iter().any(|(node, _)| node.up && node.can_take_over);
+    let avoid_faults = are_steered && targets.iter().any(|(node, _)| node.up && node.fitness.can_take_over);
     // A node that cannot commit gets no clients, like a dead one.
-    !avoid_faults && targets.iter().any(|(_, cells)| cells.refutes(&ALL[1..]))
+    !avoid_faults && targets.iter().any(|(_, cells)| cells.rules_out(&ALL[1..]))
 }
 
 fn without<'a>(entries: &[Entry<'a>], (left_out, _): &Entry<'_>) -> Vec<Entry<'a>> {

@@ -1,8 +1,9 @@
 //! The verdict in words.
 
-use proto::pb::ops::v1::{Awaited, Condition, OpenFiles, Outlook, Service, Wait};
+use proto::pb::ops::v1::{Condition, OpenFiles, Outlook, Service, Wait};
 
-use crate::Verdict;
+use crate::verdict::Verdict;
+use crate::waits::{awaited, who_waits};
 
 impl Verdict {
     /// The verdict in one or two sentences.
@@ -79,27 +80,6 @@ pub fn counted(&OpenFiles { total, would_survive, unverified }: &OpenFiles) -> S
 /// Says who waits, for how long, and for what.
 fn waiting(wait: &Wait) -> String {
     format!("{} have waited {} s {}", who_waits(wait), wait.lasted_ms / 1000, awaited(wait))
-}
-
-pub(crate) fn who_waits(wait: &Wait) -> String {
-    match wait.node_id {
-        Some(id) if wait.holds_all => format!("the clients of node {id}, and all that open a file,"),
-        Some(id) => format!("the clients of node {id}"),
-        None if wait.job != 0 => "the clients of a share".to_owned(),
-        None => "the clients of a public address".to_owned(),
-    }
-}
-
-pub(crate) fn awaited(wait: &Wait) -> &'static str {
-    match wait.awaited() {
-        Awaited::Declaration => "for it to return or to be declared down",
-        Awaited::Release => "for it to release the storage or to be fenced",
-        Awaited::Fence => "for its storage fence",
-        Awaited::Drain => "for its drain",
-        Awaited::Move => "for it to move",
-        Awaited::Address => "for a node to take it",
-        Awaited::Takeover | Awaited::Unspecified => "for their handles",
-    }
 }
 
 /// The name of a constant of the API in JSON and in metrics: `no-spare` for `CONDITION_NO_SPARE`.

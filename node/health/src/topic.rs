@@ -1,10 +1,8 @@
-//! The types with which the sidecar's components report their health: warnings, findings and facts.
+//! The kinds of findings, and what each means for the verdict.
 
 use std::fmt::Display;
 
-use parking_lot::Mutex;
-use proto::pb::ops::v1::{Facts, Finding, Obligation};
-use tracing::warn;
+use proto::pb::ops::v1::{Finding, Obligation};
 
 /// What the findings of a [`Topic`] mean for the verdict. A check only says what it has found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,61 +154,6 @@ impl Effect {
     /// Whether this effect refutes one of `obligations`.
     pub fn refutes(self, obligations: &[Obligation]) -> bool {
         matches!(self, Self::Refutes(refuted) if refuted.iter().any(|it| obligations.contains(it)))
-    }
-}
-
-/// The description of one kind of fact. A fact is a value that must be equal on all nodes. [`Facts`]
-/// documents the fields.
-pub struct Kind {
-    /// The topic of the finding that is reported if the nodes differ.
-    pub topic: Topic,
-    /// What is compared, as a noun phrase.
-    pub what: &'static str,
-    /// What to do about a difference.
-    pub advice: &'static str,
-    /// Whether the subjects are shares. A difference then concerns only these.
-    pub is_of_shares: bool,
-    /// Whether every node must report a value for every subject, such as a share or a user. If so, a missing
-    /// value counts as a difference between the nodes.
-    pub is_complete: bool,
-}
-
-impl Kind {
-    /// Builds the `Facts` that this node reports for this kind. Each item of `values` is a pair of a subject,
-    /// such as a share or a user, and this node's value for that subject.
-    pub fn facts(&self, values: impl IntoIterator<Item = (impl Display, impl Display)>) -> Facts {
-        Facts {
-            what: self.what.to_owned(),
-            values: values
-                .into_iter()
-                .map(|(subject, value)| (subject.to_string(), value.to_string()))
-                .collect(),
-            is_complete: self.is_complete,
-            is_of_shares: self.is_of_shares,
-            advice: self.advice.to_owned(),
-            id: self.topic.id().into(),
-            ..Facts::default()
-        }
-    }
-}
-
-/// Conditions that an operator can fix. `holdfast status` shows them, and each is logged once.
-#[derive(Debug, Default)]
-pub struct HealthWarning(Mutex<Vec<String>>);
-
-impl HealthWarning {
-    /// Replaces the current conditions, and logs the new ones. Each is a sentence that states a problem and
-    /// how to fix it.
-    pub fn set(&self, conditions: impl IntoIterator<Item = String>) {
-        let conditions: Vec<_> = conditions.into_iter().collect();
-        let mut known = self.0.lock();
-        conditions.iter().filter(|new| !known.contains(new)).for_each(|new| warn!("{new}"));
-        *known = conditions;
-    }
-
-    /// The current conditions.
-    pub fn get(&self) -> Vec<String> {
-        self.0.lock().clone()
     }
 }
 

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use health::probe::{CheckResult, Probe, ProbeResult, Suspects};
 use statedb::{Node, NodeId, State};
-use support::checks::{Check, CheckResult, Probe, Suspects};
 
 use crate::view::{Cluster, Report};
 
@@ -56,7 +56,7 @@ pub(crate) enum Comparison {
 
 /// Compares node `id`, whose report `own` contains `fault`, with each other node that could take its clients.
 /// Returns the result that gives the strongest reason to act.
-pub(crate) fn compare(cluster: &Cluster<'_>, id: NodeId, own: &Report, fault: &Check) -> Comparison {
+pub(crate) fn compare(cluster: &Cluster<'_>, id: NodeId, own: &Report, fault: &ProbeResult) -> Comparison {
     let may_come_with_takeover = match fault.probe {
         Probe::Monitor => true,
         Probe::Logon => !cluster.state.is_service_up(id),
@@ -81,7 +81,13 @@ pub(crate) fn compare(cluster: &Cluster<'_>, id: NodeId, own: &Report, fault: &C
     comparisons.max().unwrap_or(Comparison::NoBetterNode)
 }
 
-fn compare_with(state: &State, own: &Report, fault: &Check, other: NodeId, theirs: &Report) -> Comparison {
+fn compare_with(
+    state: &State,
+    own: &Report,
+    fault: &ProbeResult,
+    other: NodeId,
+    theirs: &Report,
+) -> Comparison {
     let is_stopped = !state.is_service_up(other);
     if !is_stopped && !state.node(other).is_some_and(Node::can_serve) {
         return Comparison::NoBetterNode;
@@ -103,7 +109,7 @@ fn compare_with(state: &State, own: &Report, fault: &Check, other: NodeId, their
 
 /// Whether another node would serve the clients better than their current node. `own` is the report of the
 /// current node, and `fault` is its failed probe. `theirs` is the report of the other node.
-pub(crate) fn does_better(own: &Report, fault: &Check, theirs: &Report) -> bool {
+pub(crate) fn does_better(own: &Report, fault: &ProbeResult, theirs: &Report) -> bool {
     theirs.check(&fault.probe).is_some_and(|check| check.works() && is_confirmed(fault, check))
         && !is_worse_elsewhere(own, fault, theirs)
 }
@@ -111,7 +117,7 @@ pub(crate) fn does_better(own: &Report, fault: &Check, theirs: &Report) -> bool 
 /// Whether the same probe has been failing on one node (`fault`) while it was working on another (`success`).
 /// The period in which both were true must be recent, and must have lasted for `CONFIRMED_AFTER` or one of
 /// its longer variants.
-fn is_confirmed(fault: &Check, success: &Check) -> bool {
+fn is_confirmed(fault: &ProbeResult, success: &ProbeResult) -> bool {
     let has_had_it = success.has_recovered && success.changed_ago < fault.changed_ago;
     // If the other node was too busy to run probes, it may have had the same storage outage without noticing
     // it. Treat it as if it had just recovered from that outage.
@@ -132,7 +138,7 @@ fn is_confirmed(fault: &Check, success: &Check) -> bool {
 /// Whether moving the clients to another node would break something that works for them now. `own` is the
 /// report of their current node, and `theirs` is the other node's. The result is always true if the other
 /// node cannot serve any client.
-fn is_worse_elsewhere(own: &Report, fault: &Check, theirs: &Report) -> bool {
+fn is_worse_elsewhere(own: &Report, fault: &ProbeResult, theirs: &Report) -> bool {
     let is_needed_here =
         |probe| own.check(probe).is_some_and(|check| check.works() && check.demand.is_in_use);
     theirs.faults().any(|their_fault| {

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use derive_more::Display;
+use health::probe::{CheckResult, Probe, ProbeResult};
 use statedb::{DrainCause, NodeId, RemediationLimit, Step, StorageState};
-use support::checks::{Check, CheckResult, Probe};
 
 use crate::comparison::Comparison;
 use crate::steps::Wanted;
@@ -64,7 +64,7 @@ pub(crate) fn hold(cluster: &Cluster<'_>, id: NodeId, wanted: &Wanted<'_>) -> Op
 /// Detects whether `fault` has followed the clients to node `id`. That is the case if the same fault ended on
 /// their previous node when they left it, and began on node `id` when they arrived. If so, returns the
 /// previous node.
-fn followed_from(cluster: &Cluster<'_>, id: NodeId, fault: &Check) -> Option<NodeId> {
+fn followed_from(cluster: &Cluster<'_>, id: NodeId, fault: &ProbeResult) -> Option<NodeId> {
     let own = cluster.reports.get(&id)?;
     // If the node returns errors to all its clients, assume that the clients did not cause the fault. Their
     // load could make the node slow, but could not make it return errors. Besides, clients that get only
@@ -80,7 +80,7 @@ fn followed_from(cluster: &Cluster<'_>, id: NodeId, fault: &Check) -> Option<Nod
         // with each repeated move, so that we eventually also recognise a fault that the clients take long to
         // cause.
         && began_after < FOLLOWS_WITHIN + wait_after(moved)
-        && !cluster.reports.get(&from).and_then(|theirs| theirs.check(&fault.probe)).is_some_and(Check::is_fault);
+        && !cluster.reports.get(&from).and_then(|theirs| theirs.check(&fault.probe)).is_some_and(ProbeResult::is_fault);
     has_followed.then_some(from)
 }
 

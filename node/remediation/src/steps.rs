@@ -5,8 +5,8 @@ use std::cmp::Reverse;
 use std::fmt;
 use std::time::Duration;
 
+use health::probe::{CheckResult, Probe, ProbeResult};
 use statedb::{InForce, Node, NodeId, Step, StorageState};
-use support::checks::{Check, CheckResult, Probe};
 
 use crate::comparison::{Comparison, compare, does_better};
 use crate::view::{Cluster, Report};
@@ -41,7 +41,7 @@ const HEALTHY_FOR: Duration = Duration::from_secs(10);
 pub(crate) struct Wanted<'a> {
     pub(crate) step: Step,
     /// The fault that calls for the step, if a probe has found one.
-    pub(crate) check: Option<&'a Check>,
+    pub(crate) check: Option<&'a ProbeResult>,
     /// How the node compares with the others. It is `None` if the step needs no comparison.
     pub(crate) comparison: Option<Comparison>,
     pub(crate) reason: String,
@@ -52,7 +52,7 @@ impl<'a> Wanted<'a> {
         Self { step, check: None, comparison: None, reason: reason.into() }
     }
 
-    fn against(step: Step, fault: &'a Check, comparison: Comparison) -> Self {
+    fn against(step: Step, fault: &'a ProbeResult, comparison: Comparison) -> Self {
         let elsewhere = match comparison {
             Comparison::WorksOn(other) => format!(", and works on node {other}"),
             Comparison::Standby(other) | Comparison::StoppedStandby(other) => {
@@ -150,7 +150,7 @@ struct Server<'a> {
 }
 
 impl<'a> Server<'a> {
-    fn steps_against(&self, fault: &Check, comparison: Comparison) -> Vec<Step> {
+    fn steps_against(&self, fault: &ProbeResult, comparison: Comparison) -> Vec<Step> {
         let mut steps = Vec::new();
         if [Comparison::Unconfirmed, Comparison::Expected].contains(&comparison) {
             return steps;
@@ -179,12 +179,10 @@ impl<'a> Server<'a> {
         self.cluster.is_in_service(self.id) && !serves_shares
     }
 
-    fn should_move_clients(&self, fault: &Check) -> bool {
+    fn should_move_clients(&self, fault: &ProbeResult) -> bool {
         if self.node.drained_at.is_some() || !self.cluster.state.is_service_up(self.id) {
             return false;
         }
-        // A request that hangs cannot be counted, because its process hangs too.
-        let may_wait = fault.result == CheckResult::Hangs && fault.demand.is_in_use;
         match fault.result {
             // Draining an idle node disconnects nobody, and moves its address to a node that can serve new
             // clients.
@@ -192,7 +190,7 @@ impl<'a> Server<'a> {
             // An overloaded server is not broken, and its clients would only overload the next server.
             CheckResult::Overloaded => false,
             _ if self.report.fails_all_clients(fault) => true,
-            _ if !fault.demand.is_felt && !may_wait => false,
+            _ if !fault.demand.is_felt => false,
             CheckResult::Fails | CheckResult::Hangs => true,
             _ => self.report.clients == 0 || fault.has_lasted() >= NEWCOMERS_FAIL_FOR,
         }
@@ -205,7 +203,7 @@ impl<'a> Server<'a> {
 
     /// Whether `smbd` has to be ended to finish a drain. A drain waits for the clients' writes, which never
     /// complete if the storage has failed.
-    fn should_end_smbd(&self, fault: &Check) -> bool {
+    fn should_end_smbd(&self, fault: &ProbeResult) -> bool {
         let Some(drain) = self.running_drain() else { return false };
         if !fault.probe.is_of_storage() || !fault.is_outage() {
             return false;
@@ -248,7 +246,7 @@ impl<'a> Server<'a> {
         self.in_force.is_some_and(|taken| taken.step == step && taken.incarnation == self.node.incarnation)
     }
 
-    fn step_against_storage_client(&self, fault: &Check) -> Option<Step> {
+    fn step_against_storage_client(&self, fault: &ProbeResult) -> Option<Step> {
         let is_mount = matches!(fault.probe, Probe::Mount(_));
         // If Samba accesses the storage through a VFS module, the node has no mount that we could probe. In
         // that case, take a hanging share as the sign that the storage is unreachable.
@@ -270,7 +268,7 @@ impl<'a> Server<'a> {
 
     /// Whether a fence may discard what a faulty mount has buffered. Storage that orders writes would take
     /// them from a mount that only hangs, so they get the same grace as those of a silent machine.
-    fn has_lost_buffers(&self, fault: &Check) -> bool {
+    fn has_lost_buffers(&self, fault: &ProbeResult) -> bool {
         let terms = self.cluster.state.fence_terms(self.id);
         !terms.orders_writes
             || fault.result != CheckResult::Hangs
@@ -355,7 +353,7 @@ impl<'a> Server<'a> {
             _ => {
                 let mut theirs =
                     self.cluster.others(self.id).filter_map(|(_, other)| other.check(&check.probe));
-                theirs.any(Check::is_fault)
+                theirs.any(ProbeResult::is_fault)
             }
         });
         self.report.could_serve && is_cause_gone && !self.report.faults().any(is_own)

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use health::Judged;
+use health::probe::{Probe, ProbeResult};
 use statedb::{NodeId, Repeated, State, Step, StorageState, Votes};
-use support::checks::{Check, Probe};
 
 /// The initial backoff after an action. It doubles with each repetition, up to [`WAIT_MAX`].
 const WAIT: Duration = Duration::from_secs(10);
@@ -32,7 +33,7 @@ pub struct Cluster<'a> {
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// The results of the node's probes.
-    pub checks: Vec<Check>,
+    pub checks: Vec<ProbeResult>,
     /// The number of clients in the node's protected shares.
     pub clients: u64,
     /// Whether any other machine is connected to the node.
@@ -49,7 +50,24 @@ pub struct Report {
 }
 
 impl Report {
-    pub(crate) fn check(&self, probe: &Probe) -> Option<&Check> {
+    /// Takes the report of a file server from the verdict on it. `age` is the time since the report was
+    /// requested. Returns `None` for a node that only votes, or has not reported.
+    pub fn of(node: &Judged, age: Duration) -> Option<Self> {
+        let report = node.report.as_ref().filter(|report| report.has_samba || node.up)?;
+        Some(Self {
+            checks: report.checks.iter().filter_map(|check| ProbeResult::of_report(check, age)).collect(),
+            // An SMB server other than Samba does not report how many clients it has, so use its number of
+            // opens as an estimate.
+            clients: if report.has_samba { report.clients } else { node.opens },
+            has_connections: report.has_connections || !report.has_samba,
+            has_stuck_processes: report.has_stuck_processes,
+            fence_may_reboot: report.fence_may_reboot,
+            is_standby: node.fitness.is_standby,
+            could_serve: node.fitness.could_serve,
+        })
+    }
+
+    pub(crate) fn check(&self, probe: &Probe) -> Option<&ProbeResult> {
         self.checks.iter().find(|check| check.probe == *probe)
     }
 
@@ -57,7 +75,7 @@ impl Report {
         self.checks.iter().any(|check| matches!(check.probe, Probe::Mount(_)))
     }
 
-    pub(crate) fn faults(&self) -> impl Iterator<Item = &Check> {
+    pub(crate) fn faults(&self) -> impl Iterator<Item = &ProbeResult> {
         self.checks.iter().filter(|check| check.is_fault())
     }
 
@@ -68,11 +86,12 @@ impl Report {
 
     /// Whether `fault` affects every client of this node. If so, no remediation step can make things worse
     /// for those clients.
-    pub(crate) fn fails_all_clients(&self, fault: &Check) -> bool {
-        let serves_others = |check: &Check| {
+    pub(crate) fn fails_all_clients(&self, fault: &ProbeResult) -> bool {
+        let serves_others = |check: &ProbeResult| {
             let is_of_same_kind =
                 std::mem::discriminant(&check.probe) == std::mem::discriminant(&fault.probe);
-            is_of_same_kind && check.works() && check.demand.is_in_use
+            // Clients that are not known to fail count as served.
+            is_of_same_kind && !check.is_fault() && check.demand.is_in_use
         };
         fault.is_outage()
             && fault.demand.is_in_use

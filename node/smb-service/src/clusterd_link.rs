@@ -15,11 +15,10 @@ use std::time::Duration;
 use cluster::replica::Replica;
 use cluster::service_lease::ServiceLease;
 use clusterd::Paths;
+use health::{Check, Observations};
 use proto::pb::clusterd::v1 as pb;
 use statedb::{Command, DatabaseChange, State};
 use steering::public_addresses::ClusterAddresses;
-use support::health_warning::Topic;
-use support::survey::Survey;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::time::sleep;
 use tracing::info;
@@ -27,7 +26,7 @@ use tracing::info;
 use crate::key_filter::KeyFilter;
 
 /// How often the sidecar checks for failed members, and retries the connection to `clusterd`.
-const INTERVAL: Duration = Duration::from_millis(100);
+const INTERVAL: Duration = Check::Clusterd.interval();
 
 /// The grace period for an unresponsive `clusterd` on a node where `smbd` is up. Such a `clusterd` is
 /// expelled after `node_down_after` plus this time. The delay lets two other things happen first: the cluster
@@ -131,11 +130,11 @@ impl Clusterd {
 
     /// Maintains the link, and never returns. Call this only after the replica has caught up, because
     /// `clusterd` must never receive a state that is older than its own.
-    pub async fn run(&self, lease: &ServiceLease, survey: &Survey) {
+    pub async fn run(&self, lease: &ServiceLease, observations: &Observations) {
         let watch = async {
             loop {
                 let finding = self.replica.read(|state| self.finding(state));
-                survey.set(Topic::Clusterd, finding.into());
+                observations.set(Check::Clusterd, finding);
                 self.replica.read(|state| self.show_deaths(state));
                 let owner = *lease.owner().borrow();
                 // If this node's `clusterd` is no longer a cluster member, `smbd` must stop serving, so end

@@ -10,27 +10,26 @@ use std::time::{Duration, Instant};
 
 use cluster::replica::Replica;
 use cluster::service_lease::ServiceLease;
+use health::Observations;
+use health::probe::Demands;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use statedb::{Command, DurableFileId, Owner, ShareName};
-use support::checks::Checks;
 use support::pending::Pending;
-use support::survey::Survey;
 use tokio::sync::watch;
 
 pub use self::rehearsals::ClusterResults;
+pub(crate) use self::rehearsals::RehearsalRequest;
 use self::rehearsals::Rehearsals;
-pub(crate) use self::rehearsals::{OwnResults, RehearsalRequest, Untried};
 pub use self::server_addresses::ServerAddresses;
 use crate::clusterd_link::Clusterd;
 use crate::history::History;
 use crate::hooks::Hooks;
-use crate::reporting::degraded::Degraded;
-use crate::reporting::problems::Problems;
 use crate::reporting::timer_kills::TimerKills;
+use crate::reporting::unprotected_opens::UnprotectedOpens;
 
 /// How long the sidecar may delay a client's request during a failover. A Mac waits 45 s for a response, and
 /// unmounts its volume if a tree connect fails, so holding is safer than refusing.
@@ -58,19 +57,17 @@ pub struct Context {
     pub history: Arc<History>,
     /// The administrator's hook programs.
     pub hooks: Arc<Hooks>,
-    /// Collects the problems that leave `smbd` unprotected.
-    pub problems: Arc<Problems>,
-    /// The results of the probes.
-    pub survey: Arc<Survey>,
-    /// The probe results on which automatic remediation may act.
-    pub checks: Arc<Checks>,
+    /// The results of this node's checks.
+    pub observations: Arc<Observations>,
+    /// What the clients need, so that remediation knows whom a fault hurts.
+    pub demands: Arc<Demands>,
     /// Passes jobs and results between the task that rehearses takeovers and the `smbd` processes that run
     /// the jobs.
     pub rehearsals: Arc<Rehearsals>,
     /// The public addresses, and the addresses that the clients use.
     pub server_addresses: Arc<ServerAddresses>,
     /// Counts the opens that are not protected.
-    pub degraded: Arc<Degraded>,
+    pub unprotected_opens: Arc<UnprotectedOpens>,
     /// Counts the processes that the self-fence timer has killed while the service lease was still valid.
     pub timer_kills: Arc<TimerKills>,
     /// Records how long each request of `smbd` waits, in seconds.
@@ -111,21 +108,24 @@ impl Context {
         replica: Replica,
         lease: Arc<ServiceLease>,
         history: Arc<History>,
+        observations: Arc<Observations>,
         hooks_dir: PathBuf,
         data_dir: &Path,
     ) -> Self {
         Self {
-            hooks: Arc::new(Hooks::new(hooks_dir, data_dir, replica.clone())),
-            degraded: Arc::new(Degraded::new(Arc::clone(&history))),
+            hooks: Arc::new(Hooks::new(hooks_dir, data_dir, replica.clone(), Arc::clone(&observations))),
+            unprotected_opens: Arc::new(UnprotectedOpens::new(
+                Arc::clone(&history),
+                Arc::clone(&observations),
+            )),
+            timer_kills: Arc::new(TimerKills::new(Arc::clone(&observations))),
             replica,
             lease,
             history,
-            problems: Arc::default(),
-            survey: Arc::default(),
-            checks: Arc::default(),
+            observations,
+            demands: Arc::default(),
             rehearsals: Arc::default(),
             server_addresses: Arc::default(),
-            timer_kills: Arc::default(),
             waits: support::metrics::latencies(),
             requests: Pending::default(),
             waiting_clients: Pending::default(),
@@ -197,7 +197,7 @@ impl Context {
         if let Some(clusterd) = &self.clusterd {
             clusterd.register_metrics(registry);
         }
-        self.degraded.register_metrics(registry);
+        self.unprotected_opens.register_metrics(registry);
         self.timer_kills.register_metrics(registry);
         let help = "Age of the oldest smbd request that this sidecar has not yet answered";
         registry.register("smbd_pending_seconds", help, ConstGauge::new(self.requests.age().as_secs_f64()));

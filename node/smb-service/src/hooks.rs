@@ -5,7 +5,6 @@
 //! The arguments are the event and its subject. The first failure ends the run. Steps that depend on an event
 //! wait for its hooks. The results of the hooks are published as cluster events.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -14,16 +13,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::replica::Replica;
+use health::probe::{CheckResult, Probe};
+use health::{Check, Found, Impact, Observations, Scope, Topic};
 use proto::pb::ops::v1::Finding;
 use rustix::process::geteuid;
 use statedb::{Command, EventKind, HookReport, Incarnation, NodeId, ShareName};
-use support::checks::{CheckResult, Checks, Probe};
-use support::health_warning::{HealthWarning, Topic};
 use support::os;
 use support::program::{self, end_of};
-use support::survey::Survey;
 use tokio::process;
-use tokio::sync::{Mutex, MutexGuard, Notify, watch};
+use tokio::sync::{Mutex, MutexGuard, Notify};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -49,9 +47,6 @@ const SYNCED: &str = "synced";
 const ENDS_WITH_SIDECAR: &str = r#"(while kill -0 $PPID; do sleep 0.1; done; kill -KILL 0) >/dev/null 2>&1 &
     "$0" "$@"; code=$?; kill $!; exit $code"#;
 
-/// The pause between two runs of the `monitor` hooks.
-const MONITOR_INTERVAL: Duration = Duration::from_secs(5);
-
 /// The total time allowed for one run of the `monitor` hooks. CTDB uses the same timeout.
 const MONITOR_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -65,9 +60,6 @@ pub(crate) const HOOK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// How many times an idempotent command is attempted. Retries are needed because `ctdb disable` hangs if
 /// another node dies while it runs.
 const ATTEMPTS: u32 = 3;
-
-/// How long the status warns about a failed hook. A successful run for the same event clears the warning.
-const WARNS_FOR: Duration = Duration::from_secs(600);
 
 /// Events are read at most this often, so that a busy node reads them in batches.
 const READ_INTERVAL: Duration = Duration::from_millis(100);
@@ -149,16 +141,7 @@ pub struct Hooks {
     /// The file that records the current drain. It exists from [`HookEvent::Draining`] until
     /// [`HookEvent::Undrained`].
     drained: PathBuf,
-    /// The last failure of each kind of event.
-    failures: watch::Sender<BTreeMap<String, Warning>>,
-    ignored: HealthWarning,
-}
-
-/// The status message for a failed hook.
-#[derive(Debug)]
-struct Warning {
-    failed_at: Instant,
-    text: String,
+    observations: Arc<Observations>,
 }
 
 /// Describes how a program has failed.
@@ -172,7 +155,7 @@ struct Failure {
 impl Hooks {
     /// Uses the hooks in `dir`, which need not exist. State that must survive a restart is kept in
     /// `data_dir`.
-    pub fn new(dir: PathBuf, data_dir: &Path, replica: Replica) -> Self {
+    pub fn new(dir: PathBuf, data_dir: &Path, replica: Replica, observations: Arc<Observations>) -> Self {
         let has_storage = data_dir.join("has-storage");
         let storage = Mutex::new(noted(&has_storage).map(Incarnation));
         Self {
@@ -183,20 +166,8 @@ impl Hooks {
             in_use: Mutex::default(),
             has_storage,
             drained: data_dir.join("drained"),
-            failures: watch::Sender::default(),
-            ignored: HealthWarning::default(),
+            observations,
         }
-    }
-
-    /// Returns status messages about hooks that have failed recently or are being ignored.
-    pub fn warnings(&self) -> Vec<String> {
-        let failures = self.failures.borrow();
-        failures
-            .values()
-            .filter(|warning| warning.failed_at.elapsed() < WARNS_FOR)
-            .map(|warning| warning.text.clone())
-            .chain(self.ignored.get())
-            .collect()
     }
 
     /// Returns a guard that delays the `released` hooks, which may unmount the storage. Returns `None` if
@@ -206,26 +177,26 @@ impl Hooks {
     }
 
     /// Runs the `monitor` hooks periodically. They run too often for their results to be published as events.
-    pub async fn monitor(self: Arc<Self>, survey: Arc<Survey>, checks: Arc<Checks>) {
+    pub async fn monitor(self: Arc<Self>) {
         loop {
             let began_at = Instant::now();
             let dir = self.dir.clone();
             let (programs, others) = os::run_blocking(move || executables(&dir)).await;
             let (result, failure) = self.run_monitors(&programs, began_at + MONITOR_TIMEOUT).await;
-            self.ignored.set(others.first().map(|path| {
-                format!(
+            let impact = Some(Impact::new(result, failure.as_ref().map_or("", |found| &found.text)));
+            let ignored = others.first().map(|path| {
+                Topic::Hook.finding(format!(
                     "{} never runs: name a hook only with letters, digits, - and _, or remove it",
                     path.display()
-                )
-            }));
-            checks.note(
-                Probe::Monitor,
+                ))
+            });
+            let findings = failure.into_iter().chain(ignored).collect();
+            self.observations.record(
+                Check::Monitor,
                 began_at.into(),
-                result,
-                failure.as_ref().map_or("", |found| &found.text),
+                Found { findings, impact, ..Found::default() },
             );
-            survey.prove(Topic::Monitor, began_at.into(), failure.into());
-            checks.pause(&Probe::Monitor, MONITOR_INTERVAL).await;
+            self.observations.pause(&Probe::Monitor).await;
         }
     }
 
@@ -361,14 +332,15 @@ impl Hooks {
             _ => Ok(()),
         };
         // The failure of a synchronisation is part of its job, which the status shows.
-        self.failures.send_modify(|failures| match results.last().filter(|_| !is_sync) {
+        let kind = &arguments[0];
+        match results.last().filter(|_| !is_sync) {
             Some((program, Err(Failure { reason: why, .. }))) => {
                 let call = format!("{} {}", program.display(), arguments.join(" "));
                 let text = format!("the hook `{call}` has failed ({why}): `holdfast events` has its output");
-                failures.insert(arguments[0].clone(), Warning { failed_at: Instant::now(), text });
+                self.observations.note_incident(Check::Hook, kind, Topic::Hook.finding(text));
             }
-            _ => drop(failures.remove(&arguments[0])),
-        });
+            _ => self.observations.retract(Check::Hook, |failure| failure.scope == Scope::Kind(kind.clone())),
+        }
         // Reporting needs a quorum, so limit the wait: a partitioned node must still release its storage. If
         // the timeout expires, the results appear only in this node's own log.
         let reports = async {

@@ -91,10 +91,10 @@ impl SmbdSetup {
         host: &'static dyn Host,
     ) -> Result<Self, SmbServiceError> {
         let is_smbd_running = context.lease.owner().borrow().is_some();
-        let problems = Arc::clone(&context.problems);
+        let observations = Arc::clone(&context.observations);
         let shares = Arc::new(match SavedOptions::load(config) {
-            Some(saved) if is_smbd_running => Shares::new(config, saved, problems),
-            _ => Shares::read(config, problems)?,
+            Some(saved) if is_smbd_running => Shares::new(config, saved, observations),
+            _ => Shares::read(config, observations)?,
         });
         if let Some(problem) = config.clustering_problem(&shares.config()) {
             return Err(SmbServiceError::Clustering(problem));

@@ -15,7 +15,7 @@
 //! | `hooks` | runs the administrator's hook programs | `Hooks` |
 //! | `lease_page` | shows the service lease to the processes of `smbd` | `ShimPage` |
 //! | `key_filter` | tells the shim, through the shared page, which records to ask about | `KeyFilter` |
-//! | `reporting` | problems and counters for the status and the metrics | `problems` |
+//! | `reporting` | counts unprotected opens and killed processes | `unprotected_opens` |
 //! | `config` | the `[samba]` section of the configuration | `SambaConfig` |
 //! | `history` | this node's counters, reclaim attempts and recent closes | `History` |
 //!

@@ -1,5 +1,4 @@
-//! Collects what an operator needs to know about this node's `smbd`, for the status, the log and the metrics.
+//! Counts what has happened to this node's opens and processes, for the metrics, the log and the status.
 
-pub(crate) mod degraded;
-pub(crate) mod problems;
 pub mod timer_kills;
+pub(crate) mod unprotected_opens;

@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
@@ -18,7 +18,6 @@ use shim_protocol::{PageWriter, Reply, Request, TdbError};
 use statedb::{Directory, DurableFileId, FileKey, NodeState, Owner, ShareName};
 use steering::public_addresses::OwnAddresses;
 use support::error_chain::chain;
-use support::health_warning::HealthWarning;
 use support::mounts::MountTable;
 use support::{os, tasks};
 use tokio::net::{UnixListener, UnixSocket, UnixStream};
@@ -79,8 +78,8 @@ pub struct SmbService {
     /// Identifies the drain that has moved all clients off this node. See [`Self::emptied_for`].
     emptied_for: Arc<AtomicU64>,
     config: SambaConfig,
-    /// The warnings about other `smbd`s on this machine. See [`Self::strangers`].
-    strangers: Arc<HealthWarning>,
+    /// See [`unprotected::Watch::found`].
+    own_smbd: Arc<AtomicU32>,
     /// See [`Self::non_durable_count`].
     non_durable_count: AtomicU64,
     /// The shares that had `relaxed` clients when the previous sidecar ended. The set is cleared once `smbd`
@@ -106,7 +105,9 @@ impl SmbService {
         probes::start_for_version(samba, context, stop);
         let prepare = || Self::prepare(samba, context.clone(), stop);
         let (service, listener) = startup::retry(samba, context, prepare).await?;
-        probes::start(samba, &service.registrar.smbd.shares, context, stop);
+        probes::start(samba, &service.registrar, stop);
+        let (shares, own_smbd) = (Arc::clone(&service.registrar.smbd.shares), Arc::clone(&service.own_smbd));
+        strangers::start(samba.clone(), shares, own_smbd, &context.observations, stop);
         let rehearsal = rehearsal::run(Arc::clone(&service.registrar), site);
         tasks::spawn_until(stop, "rehearsal", rehearsal);
         let unsafe_shares = crate::lifecycle::unsafe_shares::run(Arc::clone(&service.registrar));
@@ -160,7 +161,7 @@ impl SmbService {
             registrar: Arc::new(registrar),
             emptied_for: Arc::default(),
             config: samba.clone(),
-            strangers: Arc::default(),
+            own_smbd: Arc::default(),
             non_durable_count: AtomicU64::new(0),
             earlier_relaxed: Mutex::new(relaxed),
             _run_dir_lock: run_dir_lock,
@@ -241,17 +242,9 @@ impl SmbService {
         let end_incarnation = Box::new(move |owner| ending.end_incarnation(owner));
         coordination.start(context, crashed_processes, end_incarnation, stop);
         tasks::spawn_until(stop, "non-durable-count", Arc::clone(self).count_non_durable_opens());
-        let found = Arc::default();
-        let search = strangers::watch(
-            self.config.clone(),
-            Arc::clone(&smbd.shares),
-            Arc::clone(&self.strangers),
-            Arc::clone(&found),
-        );
-        tasks::spawn_until(stop, "other-smbds", search);
         let registrar = registrar();
         let watch = unprotected::Watch {
-            found,
+            found: Arc::clone(&self.own_smbd),
             pid_directory: smbd.shares.config().pid_directory.clone(),
             run_dir: smbd.run_dir.clone(),
             may_end: self.config.end_unprotected_smbd,
@@ -382,11 +375,6 @@ impl SmbService {
         let behind_ns = i64::try_from(behind.as_nanos()).unwrap_or(i64::MAX);
         let time_ns = shim_protocol::time_of_day_ns().saturating_sub(behind_ns);
         self.registrar.key_filter.page().set_slowest_time_of_day(time_ns);
-    }
-
-    /// Returns a message for each other `smbd` on this machine that serves protected files.
-    pub fn strangers(&self) -> Vec<String> {
-        self.strangers.get()
     }
 
     /// The protected shares that acknowledge changes before they are on stable storage.
@@ -548,7 +536,7 @@ impl SmbService {
         let theirs = hello.protocol;
         let ours = shim_protocol::frame::PROTOCOL;
         if theirs != ours {
-            self.registrar.context.problems.report(format!(
+            self.registrar.context.observations.note_smbd_problem(&format!(
                 "the library that smbd has loaded uses version {theirs} of the protocol, \
                  but this holdfast uses version {ours}: restart holdfast, and then smbd"
             ));
@@ -572,7 +560,7 @@ pub(crate) async fn protect(
         Ok(Some(incarnation)) => incarnation,
         Ok(None) => return connection.reply(&Reply::SelfFence).await,
         Err(refusal) => {
-            registrar.context.problems.report(refusal);
+            registrar.context.observations.note_smbd_problem(&refusal);
             return connection.reply(&Reply::Refuse { tdb_error: TdbError::Io }).await;
         }
     };

@@ -16,10 +16,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use cluster::replica::Replica;
+use health::{Check, Found, Observations, Topic};
 use samba::config::SambaConfig;
 use statedb::{NodeId, ShareName, Site, State};
 use support::error_chain::chain;
-use support::health_warning::HealthWarning;
 use support::os;
 use tokio::time::{sleep, timeout};
 use tracing::info;
@@ -28,7 +28,7 @@ use self::config::{DfsConfig, DfsLink};
 use self::order::{Services, Target};
 
 /// How often the links on disk are checked. An administrator may have removed one.
-const LINK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const LINK_CHECK_INTERVAL: Duration = Check::DfsLinks.interval();
 
 /// The permission bits that let the group and other users write.
 const WRITE_OF_OTHERS: u32 = 0o022;
@@ -179,13 +179,16 @@ impl Services {
     }
 }
 
-/// Maintains the links, and reports failures in `warning`. Never returns.
-pub async fn run(source: DfsSource, replica: &Replica, warning: &HealthWarning) {
+/// Maintains the links, and reports failures in `observations`. Never returns.
+pub async fn run(source: DfsSource, replica: &Replica, observations: &Observations) {
+    let record =
+        |problems: Vec<String>| observations.set(Check::DfsLinks, Found::texts(Topic::Addresses, problems));
+    observations.expect(Check::DfsLinks, std::time::Instant::now());
     let namespace = loop {
         let source = source.clone();
         match os::run_detached(move || Namespace::read(source)).await {
             Ok(namespace) => break namespace,
-            Err(problems) => warning.set(problems),
+            Err(problems) => record(problems),
         }
         sleep(LINK_CHECK_INTERVAL).await;
     };
@@ -195,7 +198,7 @@ pub async fn run(source: DfsSource, replica: &Replica, warning: &HealthWarning) 
         // The links are updated on a blocking thread, because the file system may hang.
         let namespace = namespace.clone();
         let current = services.clone();
-        warning.set(os::run_blocking(move || namespace.update(&current)).await);
+        record(Vec::from_iter(os::run_blocking(move || namespace.update(&current)).await));
         let _ = timeout(LINK_CHECK_INTERVAL, replica.changed(&services, read)).await;
     }
 }

@@ -33,6 +33,7 @@ use std::time::{Duration, Instant};
 
 use cluster::replica::Replica;
 use cluster::service_lease::ServiceLease;
+use health::{Check, Found, Observations, Topic};
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::SockaddrStorage;
 use parking_lot::Mutex;
@@ -41,7 +42,6 @@ use prometheus_client::registry::Registry;
 use proto::WireError;
 use proto::pb::raft::v1::ConnectedClients;
 use statedb::NodeId;
-use support::health_warning::HealthWarning;
 use support::os;
 use support::tcp_table::{TcpCounters, TcpSocket, TcpTable, sockets_of};
 use tracing::{debug, info, trace};
@@ -75,9 +75,7 @@ pub struct IdleClients {
     lists: Mutex<BTreeMap<NodeId, List>>,
     told: Counter,
     has_own_clients: AtomicBool,
-    /// The warning that is raised if this process cannot send tickle ACKs. The check does not run until a
-    /// peer has reported at least one client.
-    warning: HealthWarning,
+    observations: Arc<Observations>,
 }
 
 /// The clients of a peer.
@@ -88,6 +86,11 @@ struct List {
 }
 
 impl IdleClients {
+    /// A failure to send tickle ACKs goes to `observations`. It shows only once a peer has reported a client.
+    pub fn new(observations: Arc<Observations>) -> Self {
+        Self { observations, ..Self::default() }
+    }
+
     /// Stores the client connections that the peer `of` has reported, replacing its previous list. May block
     /// for milliseconds.
     ///
@@ -113,11 +116,6 @@ impl IdleClients {
         self.has_own_clients.load(Ordering::Relaxed)
     }
 
-    /// Returns warnings about anything that would keep idle clients from being prompted to reconnect.
-    pub fn warnings(&self) -> Vec<String> {
-        self.warning.get()
-    }
-
     /// Sends this node's client list to its peers, and tickles clients whose address has moved here. Never
     /// returns.
     pub async fn run(self: Arc<Self>, replica: Replica, lease: Arc<ServiceLease>) {
@@ -141,11 +139,12 @@ impl IdleClients {
 
     /// Sends tickle ACKs for these connections.
     fn tell(&self, lost: &BTreeSet<Connection>) {
-        self.warning.set(tickle::send(lost).err().map(|error| {
+        let failure = tickle::send(lost).err().map(|error| {
             format!(
                 "this sidecar cannot send tickle ACKs ({error}), so idle clients may lose their handles in a failover; give it the capability CAP_NET_RAW"
             )
-        }));
+        });
+        self.observations.set(Check::Tickles, Found::texts(Topic::Addresses, failure));
     }
 }
 

@@ -42,9 +42,9 @@ use std::time::{Duration, Instant};
 use cluster::replica::Replica;
 use cluster::service_lease::{LeaseInstant, ServiceLease};
 use futures::{StreamExt, stream};
+use health::{Check, Found, Topic};
 use prometheus_client::registry::Registry;
 use statedb::{Arbiter, Command, NodeId, Owner, ShareName, State};
-use support::health_warning::HealthWarning;
 use support::metrics::gauge;
 use support::os;
 use support::tcp_table::TcpTable;
@@ -128,7 +128,6 @@ pub struct OwnAddresses {
     has_samba: bool,
     replica: Replica,
     lease: Arc<ServiceLease>,
-    warning: HealthWarning,
     machine: Mutex<Machine>,
     turn: watch::Sender<Turn>,
     /// See [`Self::settled`].
@@ -197,19 +196,14 @@ impl OwnAddresses {
         replica: Replica,
         lease: Arc<ServiceLease>,
     ) -> Self {
-        let (warning, machine, settled) = Default::default();
+        let (machine, settled) = Default::default();
         let turn = watch::Sender::new(if has_samba { Turn::Second } else { Turn::First });
-        Self { list, has_samba, replica, lease, warning, machine, turn, settled }
+        Self { list, has_samba, replica, lease, machine, turn, settled }
     }
 
     /// Sets when this node acquires a free address.
     pub fn set_turn(&self, turn: Turn) {
         self.turn.send_replace(turn);
-    }
-
-    /// Returns the current warnings about public addresses on this machine.
-    pub fn warnings(&self) -> Vec<String> {
-        self.warning.get()
     }
 
     /// Adds the metrics of the public addresses.
@@ -570,7 +564,7 @@ impl OwnAddresses {
         machine.foreign.retain(|address, _| is_unchanged(address));
         machine.checked = Arc::clone(&list);
         if self.serving().is_none() || list.is_empty() {
-            return self.warning.set(None);
+            return self.list.observations.set(Check::OwnAddresses, None);
         }
         let here = idle_clients::own_addresses().unwrap_or_default();
         machine.foreign.retain(|address, _| here.contains(address) && !machine.held.contains_key(address));
@@ -586,7 +580,7 @@ impl OwnAddresses {
             }
         }
         let warning = self.first_warning(machine, &list);
-        self.warning.set(warning);
+        self.list.observations.set(Check::OwnAddresses, Found::texts(Topic::Addresses, warning));
     }
 
     /// Describes the most important problem with the public addresses on this machine, if there is any.

@@ -15,6 +15,7 @@ use async_trait::async_trait;
 use cluster::fence_records::FenceRecord;
 use cluster::net::audit;
 use cluster::replica::Replica;
+use health::Topic;
 use parking_lot::Mutex;
 use proto::pb::ops::v1::Finding;
 use rustix::process::Signal;
@@ -23,7 +24,6 @@ use shim_protocol::proc_stat::ProcStat;
 use statedb::{
     Command, FenceTarget, NodeId, SESSIONS_MAX, StorageClient, StorageSession, StorageState, TargetChange,
 };
-use support::health_warning::Topic;
 use support::processes::{self, is_ending_or_killed};
 use support::program::stdout_of;
 use support::{os, tasks};

@@ -5,14 +5,13 @@ mod schedule;
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use health::{Check, Effect, Found, Kind, Topic};
 use proto::pb::ops::v1::Finding;
 use statedb::{NodeId, ShareName, State, Step, StorageState};
-use support::health_warning::{Effect, Kind, Topic};
 use support::mounts::{Mount, Mounts};
 use support::os;
-use support::survey::Found;
 use tokio::time::sleep;
 
 use self::schedule::{Circumstances, Lookup, Schedule};
@@ -37,10 +36,7 @@ const KIND: Kind = Kind {
 /// The pause between two checks while there is a problem, or if the storage needs no fence.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a check that found no problem. It is long because a check takes a second of CPU time.
-const INTERVAL_OF_WORKING_FENCE: Duration = Duration::from_secs(60);
-
-/// How often the findings about the mount points are renewed.
-const MOUNT_POINTS_INTERVAL: Duration = Duration::from_secs(15);
+const INTERVAL_OF_WORKING_FENCE: Duration = Check::Fence.interval();
 
 /// The standby cannot mount a volume, so it proves its entry by comparing it with the holder's.
 const VOLUME: Kind = Kind {
@@ -75,7 +71,7 @@ impl Storage {
                 return;
             }
             let about_mount = |fault: Fault| Topic::Mount.in_shares(self.shares_on(&fault.point), fault.text);
-            findings.extend(self.mounts.fault().map(about_mount));
+            findings.extend(self.mounts.faults().into_iter().map(about_mount));
             if let Some(why) = &unrecorded {
                 findings.push(Topic::Fence.finding(format!("no node could fence it, because {why}")));
             }
@@ -157,7 +153,7 @@ impl Storage {
         {
             facts.push(VOLUME.facts(config.volumes.iter().map(VolumeConfig::to_compare)));
         }
-        self.context.survey.set(Topic::Fence, Found { findings, facts, ..Found::default() });
+        self.context.observations.set(Check::Fence, Found { findings, facts, ..Found::default() });
         if works { INTERVAL_OF_WORKING_FENCE } else { INTERVAL }
     }
 
@@ -227,6 +223,7 @@ impl Storage {
     pub(crate) async fn watch_mount_points(&self) {
         let mut unsealed = self.mounts.points.clone();
         while self.driver().is_some() {
+            self.context.observations.expect(Check::MountUsers, Instant::now());
             let mut texts = Vec::new();
             for point in std::mem::take(&mut unsealed) {
                 // Seal a directory only after seeing the storage mounted on it. Otherwise a typo in the
@@ -244,9 +241,9 @@ impl Storage {
             texts.extend(self.about_dependent_mounts().await);
             let findings = texts.into_iter().map(|text| Topic::MountUsers.finding(text));
             let findings =
-                findings.chain(self.about_endless_wait().map(|it| Topic::Fence.finding(it))).collect();
-            self.context.survey.set(Topic::MountUsers, Found { findings, ..Found::default() });
-            sleep(MOUNT_POINTS_INTERVAL).await;
+                Vec::from_iter(findings.chain(self.about_endless_wait().map(|it| Topic::Fence.finding(it))));
+            self.context.observations.set(Check::MountUsers, findings);
+            sleep(Check::MountUsers.interval()).await;
         }
     }
 

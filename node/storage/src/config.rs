@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use derive_more::Display;
+use health::Topic;
 use samba::config::ShareSection;
 use serde::{Deserialize, Serialize};
 use shim_protocol::paths::{component_matches, fixed_part};
 use statedb::{Directory, ShareName};
-use support::health_warning::Topic;
 use support::mounts::{KERNEL_FILE_SYSTEMS, Mount, Mounts};
 
 pub use self::volume::VolumeConfig;

@@ -10,10 +10,10 @@ use cluster::replica::Replica;
 use cluster::service_lease::ServiceLease;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use health::Observations;
+use health::probe::{Demand, Probe};
 use samba::config::ShareSection;
 use statedb::{Owner, ShareName};
-use support::checks::{Checks, Demand, Probe};
-use support::survey::Survey;
 use tokio::sync::watch;
 
 use crate::config::RootsInUse;
@@ -31,11 +31,8 @@ pub struct Context {
     pub replica: Replica,
     /// The service lease, which says whether `smbd` may serve clients.
     pub lease: Arc<ServiceLease>,
-    /// Receives the findings that `holdfast status` shows.
-    pub survey: Arc<Survey>,
-    /// Receives the results of the storage probes. Remediation, the cluster's automatic response to faults,
-    /// may act on these results.
-    pub checks: Arc<Checks>,
+    /// Receives the results of the checks, for the status and for remediation.
+    pub observations: Arc<Observations>,
     /// The storage clusters that `smbd` has reported.
     pub storage_ids: watch::Sender<StorageIds>,
     /// Receives whether the volumes that Holdfast moves are mounted on this node.

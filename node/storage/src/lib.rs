@@ -139,7 +139,7 @@ impl Storage {
         let mounts = OwnMounts::new(
             points.map(|point| point.trim_end_matches('/').to_owned()).collect(),
             driver.as_ref().map(|driver| driver.mount_traits()).unwrap_or_default(),
-            Arc::clone(&context.checks),
+            Arc::clone(&context.observations),
         );
         let objections = driver
             .as_ref()

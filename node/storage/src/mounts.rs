@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, bail, ensure};
 use futures::future::{BoxFuture, join_all};
+use health::probe::{CheckResult, Probe};
+use health::{Check, Impact, Observations};
 use parking_lot::Mutex;
 use rustix::process::Signal;
-use support::checks::{CheckResult, Checks, Probe};
 use support::mounts::{Mount, Mounts};
 use support::program::{last_lines, run, stdout_of};
 use support::{os, processes};
@@ -22,7 +23,7 @@ use crate::PROGRAM_TIMEOUT;
 use crate::fuse::{FuseClient, fuse_clients};
 
 /// The pause between two probes.
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Check::Mount.interval();
 
 /// A probe without an answer for this long counts as hung.
 const HANGS_AFTER: Duration = Duration::from_secs(5);
@@ -84,7 +85,7 @@ pub(crate) struct OwnMounts {
     faults: Mutex<BTreeMap<(String, MountProbe), Fault>>,
     /// For each mount point and probe, the start time of the probe's last successful run.
     worked_at: Mutex<BTreeMap<(String, MountProbe), Instant>>,
-    checks: Arc<Checks>,
+    observations: Arc<Observations>,
 }
 
 /// Why a mount does not work.
@@ -105,11 +106,11 @@ impl Fault {
 }
 
 impl OwnMounts {
-    pub(crate) fn new(points: Vec<String>, traits: MountTraits, checks: Arc<Checks>) -> Self {
+    pub(crate) fn new(points: Vec<String>, traits: MountTraits, observations: Arc<Observations>) -> Self {
         let mounts = Self {
             points,
             traits,
-            checks,
+            observations,
             unused: Mutex::default(),
             killed: Mutex::default(),
             undisturbed_since: Mutex::new(Some(Instant::now())),
@@ -123,6 +124,15 @@ impl OwnMounts {
     /// The worst fault, if there is any.
     pub(crate) fn fault(&self) -> Option<Fault> {
         self.faults.lock().values().max_by_key(|fault| fault.may_be_local()).cloned()
+    }
+
+    /// The worst fault of each mount that has one.
+    pub(crate) fn faults(&self) -> Vec<Fault> {
+        let faults = self.faults.lock();
+        let worst = |point: &String| {
+            faults.values().filter(|fault| fault.point == *point).max_by_key(|fault| fault.may_be_local())
+        };
+        self.points.iter().filter_map(worst).cloned().collect()
     }
 
     /// Whether the last probe of a mount has given an error.
@@ -329,26 +339,25 @@ impl OwnMounts {
         self.note_check(point);
     }
 
-    /// Combines the results of the two probes of the mount at `point` into one result, and records it in
-    /// `self.checks` for remediation. If there are faults, the worse fault is recorded. If both probes have
+    /// Combines the results of the two probes of the mount at `point` into one result, and records it
+    /// for remediation. If there are faults, the worse fault is recorded. If both probes have
     /// succeeded, a success is recorded with the earlier of their two times.
     fn note_check(&self, point: &str) {
         let probe = Probe::Mount(point.to_owned());
         let faults = self.faults.lock();
         let own = faults.values().filter(|fault| fault.point == point);
-        if let Some(fault) =
-            own.max_by_key(|fault| (fault.may_be_local(), fault.result == CheckResult::Fails))
-        {
-            self.checks.note(probe.clone(), Instant::now(), fault.result, &fault.text);
-        } else if let Some(at) =
-            self.worked_at.lock().iter().filter(|((of, _), _)| of == point).map(|(_, at)| *at).min()
-        {
-            self.checks.note(probe.clone(), at, CheckResult::Works, "");
-        }
+        let worst = own.max_by_key(|fault| (fault.may_be_local(), fault.result == CheckResult::Fails));
+        let worked_at =
+            || self.worked_at.lock().iter().filter(|((of, _), _)| of == point).map(|(_, at)| *at).min();
+        let (tried_at, impact) = match worst {
+            Some(fault) => (Instant::now(), Impact::new(fault.result, &fault.text)),
+            None if let Some(at) = worked_at() => (at, Impact::new(CheckResult::Works, "")),
+            None => return,
+        };
         // Always mark this probe as having succeeded in the past, because remediation ignores a probe that
         // has never succeeded. Without the mark, a configured mount that was already dead when this sidecar
         // started would not count as faulty.
-        self.checks.note_has_worked(&probe, 0);
+        self.observations.record_probe(&probe, tried_at, impact.having_worked(Some(0)));
     }
 }
 

@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures::StreamExt;
+use health::probe::{CheckResult, Probe};
+use health::{Check, Found, Topic};
 use statedb::{State, Step, StorageChange, StorageClient, StorageState};
-use support::checks::{CheckResult, Demand, Probe};
-use support::health_warning::Topic;
 use support::os;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
@@ -43,15 +43,13 @@ impl Storage {
     /// unmounting a mount, because the sidecar may have been following a forged order.
     fn has_lost_storage(&self) -> bool {
         let Some(undisturbed_since) = *self.mounts.undisturbed_since.lock() else { return false };
-        self.context.checks.report(Instant::now(), |_| Demand { is_in_use: true, is_felt: true }).iter().any(
-            |check| {
-                let is_lost = match check.probe {
-                    Probe::Mount(_) => check.is_fault(),
-                    _ => check.result == CheckResult::Hangs,
-                };
-                is_lost && check.tried_ago < undisturbed_since.elapsed()
-            },
-        )
+        self.context.observations.probe_results(Instant::now(), &<_>::default()).iter().any(|check| {
+            let is_lost = match check.probe {
+                Probe::Mount(_) => check.is_fault(),
+                _ => check.result == CheckResult::Hangs,
+            };
+            is_lost && check.tried_ago < undisturbed_since.elapsed()
+        })
     }
 
     /// Whether the machine or container has restarted since the storage was last attached. If so, it has no
@@ -91,7 +89,6 @@ impl Storage {
 
     /// Runs the step for the current storage state of this node, and commits the outcome. Never returns.
     pub(crate) async fn follow_own_client(&self) {
-        let survey = &self.context.survey;
         let id = self.context.replica.id();
         if self.fencer.client(id).is_some_and(|own| own.awaits_fence()) {
             self.mounts.find_killed().await;
@@ -117,7 +114,7 @@ impl Storage {
                 .as_ref()
                 .err()
                 .map(|error| format!("it cannot release or mount its storage: {error:#}"));
-            survey.set(Topic::StorageClient, failure.map(|text| Topic::StorageClient.finding(text)).into());
+            self.context.observations.set(Check::StorageClient, Found::texts(Topic::StorageClient, failure));
             match result {
                 Ok(Some(change)) => {
                     info!(%change, "reporting the state of this node's storage");
@@ -165,7 +162,7 @@ impl Storage {
     /// missing.
     async fn stay_attached_until_drained(&self) {
         if !self.context.replica.read(|state| state.is_drained(self.context.replica.id())) {
-            self.context.survey.set(Topic::StorageClient, None.into());
+            self.context.observations.set(Check::StorageClient, None);
         }
         let mount_the_rest = async {
             self.record_boot().await;
@@ -237,7 +234,7 @@ impl Storage {
         let id = self.context.replica.id();
         let is_wanted = |state: &State| may_have_clients(state, id);
         if !replica.read(is_wanted) {
-            self.context.survey.set(Topic::StorageClient, None.into());
+            self.context.observations.set(Check::StorageClient, None);
         }
         loop {
             replica.changed(&false, is_wanted).await;

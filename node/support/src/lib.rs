@@ -4,12 +4,10 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test waits for its tasks"))]
 
 pub mod cgroup;
-pub mod checks;
 pub mod coherence;
 pub mod config;
 pub mod error_chain;
 pub mod files;
-pub mod health_warning;
 pub mod log_queue;
 pub mod metrics;
 pub mod mounts;
@@ -18,6 +16,5 @@ pub mod pending;
 pub mod ports;
 pub mod processes;
 pub mod program;
-pub mod survey;
 pub mod tasks;
 pub mod tcp_table;

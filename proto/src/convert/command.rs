@@ -66,7 +66,9 @@ oneofs! {
     }
     ObservationKind = pb::observation::Kind {
         empty: Admitted;
-        one: Placed { orphans } = Placed, NeverDurable { opens } = NeverDurable;
+        one:
+            Placed { orphans } = Placed, NeverDurable { opens } = NeverDurable,
+            Expendable { opens } = Expendable;
     }
     SettingsChange = Change {
         empty: Settle;

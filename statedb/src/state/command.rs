@@ -213,6 +213,11 @@ pub enum ObservationKind {
         /// durable.
         opens: u64,
     },
+    /// A drill has judged the failover. Needs [`V7`](crate::ClusterVersion::V7).
+    Expendable {
+        /// The number of opens that belong to a test script, and did not have to come back.
+        opens: u64,
+    },
 }
 
 /// Identifies the sender of a request, and carries the sequence number that makes retries idempotent.
@@ -450,6 +455,9 @@ impl fmt::Display for Command {
                 ObservationKind::Admitted => write!(f, "observe failover={failover} node={node} admitted"),
                 ObservationKind::NeverDurable { opens } => {
                     write!(f, "observe failover={failover} node={node} never-durable={opens}")
+                }
+                ObservationKind::Expendable { opens } => {
+                    write!(f, "observe failover={failover} node={node} expendable={opens}")
                 }
             },
             Self::ComputeDigest => f.write_str("compute-digest"),

@@ -21,6 +21,7 @@ mod demo;
 mod entry_point;
 mod failover;
 mod false_greens;
+mod false_reds;
 mod full_disks;
 mod gray_faults;
 mod grpc;

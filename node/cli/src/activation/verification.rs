@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use anyhow::{Context, bail, ensure};
 use daemon::config::Config;
+use health::Topic;
 use proto::pb::ops::v1::NodeStatus;
 use samba::config::{SambaConfig as SmbConf, ShareSection};
 use samba::identity::Tools;
@@ -13,7 +14,6 @@ use smb_service::REPLACES_OPTION;
 use smb_service::checks::rehearsal::listeners_of;
 use smb_service::config::SambaConfig;
 use smb_service::process::unprotected::Flaw;
-use support::health_warning::Topic;
 
 use super::own_status;
 

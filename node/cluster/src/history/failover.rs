@@ -1,5 +1,6 @@
 //! The record of one failover: its steps, and what has become of its opens.
 
+use health::drill::opens_of;
 use proto::pb::events::v1 as events;
 use proto::pb::ops::v1::{
     Failover, FailoverCause, FailoverOpen, FailoverStep as Step, FailoverStepKind as StepKind,
@@ -52,13 +53,6 @@ impl OpenResult {
             TransitionKind::Closed { .. } => Self::Purged,
         })
     }
-}
-
-/// The total number of opens that a failover has affected, whatever their outcome.
-#[must_use]
-pub fn opens_of(failover: &Failover) -> u64 {
-    let Failover { waiting, reclaimed, expired, purged, refused, not_durable, .. } = *failover;
-    [waiting, reclaimed, expired, purged, refused, not_durable].into_iter().fold(0, u64::saturating_add)
 }
 
 /// The number of durable opens that were closed in a failover, and that no client has tried to reclaim.

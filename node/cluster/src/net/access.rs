@@ -41,7 +41,7 @@ impl Role {
 }
 
 /// The roles that may call each method. A method without an entry is refused for every role.
-pub const METHODS: [(&str, &[Role]); 47] = {
+pub const METHODS: [(&str, &[Role]); 48] = {
     use Role::{Node, Operator, SmbServer, Viewer};
     [
         // Nodes may call `Status` too, because a starting node calls it on its own address.
@@ -69,6 +69,7 @@ pub const METHODS: [(&str, &[Role]); 47] = {
         ("/holdfast.ops.v1.Ops/CheckQuorum", &[Operator]),
         ("/holdfast.ops.v1.Ops/OutdateReplica", &[Operator]),
         ("/holdfast.ops.v1.Ops/ForceVolume", &[Operator]),
+        ("/holdfast.ops.v1.Ops/RecordDrill", &[Operator]),
         ("/holdfast.ops.v1.Ops/ForceQuorum", &[Operator]),
         ("/holdfast.ops.v1.Ops/RestoreQuorum", &[Operator]),
         ("/holdfast.events.v1.EventService/Watch", &[SmbServer, Operator, Viewer]),

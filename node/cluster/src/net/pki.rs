@@ -752,7 +752,7 @@ mod tests {
         {
             let dir = tempfile::tempdir().expect("a directory");
             let (_, tls) = aged(dir.path(), left);
-            tls.renewal_failure.set(tls.serial_to_renew().map(|_| "why".to_owned()));
+            *tls.renewal_failure.lock() = tls.serial_to_renew().map(|_| "why".to_owned());
             let found = tls.findings().pop();
             assert_eq!(found.as_ref().map(|found| &*found.id), expected, "{left}");
             let end = format!("expires in {} days; why; renew it with `holdfast pki renew`", left - 1);

@@ -28,10 +28,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, ensure};
+use health::Topic;
 use parking_lot::Mutex;
 use proto::pb::ops::v1::Finding;
 use support::error_chain::chain;
-use support::health_warning::{HealthWarning, Topic};
 use support::tasks;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
@@ -103,7 +103,7 @@ pub struct Tls {
     /// Why the newest files could not be loaded. The value is `None` if they are in use.
     problem: Mutex<Option<String>>,
     /// Why the last attempt to renew the certificate has failed.
-    pub(crate) renewal_failure: HealthWarning,
+    pub(crate) renewal_failure: Mutex<Option<String>>,
 }
 
 /// The modification time and size of each file, to detect that a file was replaced.
@@ -165,7 +165,7 @@ impl Tls {
             stamp,
             current: watch::Sender::new(Arc::new(credentials)),
             problem: Mutex::default(),
-            renewal_failure: HealthWarning::default(),
+            renewal_failure: Mutex::default(),
         })
     }
 
@@ -213,7 +213,7 @@ impl Tls {
     pub fn findings(&self) -> Vec<Finding> {
         let problem = self.problem.lock().clone();
         let left = self.valid_for();
-        let failure = self.serial_to_renew().and(self.renewal_failure.get().pop());
+        let failure = self.serial_to_renew().and(self.renewal_failure.lock().clone());
         // Do not warn about the expiry before the last quarter of the certificate's lifetime. Automatic
         // renewal begins earlier, in the last third, so even a short-lived certificate has time to be renewed
         // before the warning appears.

@@ -19,9 +19,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::{SinkExt, StreamExt, future};
+use health::Topic;
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
+use proto::pb::ops::v1::Finding;
 use proto::pb::raft::v1 as pb;
 use statedb::{Command, NodeId, State};
 use support::error_chain::chain;
@@ -86,7 +88,11 @@ impl Canaries {
     /// The time since this node has last applied a canary of its own. Returns `None` before the first.
     #[must_use]
     pub fn age(&self) -> Option<Duration> {
-        self.applied_at.lock().map(|at| at.elapsed())
+        self.applied_at().map(|at| at.elapsed())
+    }
+
+    pub(super) fn applied_at(&self) -> Option<Instant> {
+        *self.applied_at.lock()
     }
 
     /// Sends canaries and probes. Never returns.
@@ -244,18 +250,19 @@ impl Canaries {
         }
     }
 
-    /// One warning for each running peer that this node's probes or new connections do not reach.
+    /// One finding for each running peer that this node's probes or new connections do not reach.
     #[must_use]
-    pub(super) fn broken_links(&self) -> Vec<String> {
+    pub(super) fn broken_links(&self) -> Vec<Finding> {
         let stalled = self.stalls().probes;
         let runs = |peer: NodeId| self.liveness.is_reachable_from_some_node(peer);
         let peers = self.liveness.peers().into_iter();
         let broken =
             peers.filter(|peer| stalled.contains(&peer.node.0) && !peer.is_recovering && runs(peer.node));
         let sentence = |peer: NodeId| {
-            format!(
+            let text = format!(
                 "its full-size packets do not reach node {peer}, so these two cannot go on without the others: check that the firewall admits the sidecar's port, then the MTU"
-            )
+            );
+            Finding { peer_id: Some(peer.0), ..Topic::Replication.finding(text) }
         };
         let stalled_after = self.identity.timeouts.now().stalled_after();
         let unconnectable = self.unconnectable.lock().clone().into_iter();
@@ -263,9 +270,11 @@ impl Canaries {
             since.elapsed() >= stalled_after && !stalled.contains(peer) && self.is_reachable(*peer)
         });
         let refused = refused.map(|(peer, (_, why))| {
-            format!(
+            let text = format!(
                 "it cannot make a new connection to node {peer} ({why}), so these two depend on their old ones: check that the firewall admits the sidecar's port"
-            )
+            );
+            // A failover uses the spare connections, unless they break too.
+            Finding { peer_id: Some(peer), is_doubt: true, ..Topic::Replication.finding(text) }
         });
         broken.map(|peer| sentence(peer.node)).chain(refused).collect()
     }

@@ -3,11 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use health::{Check, Observations, Topic};
 use prometheus_client::registry::Registry;
-use proto::pb::ops::v1::{Finding, Proof};
 use proto::pb::raft::v1::StateDigest;
 use support::error_chain::chain;
-use support::health_warning::Topic;
 use support::metrics::{gauge, gauges};
 
 use super::base::Base;
@@ -90,25 +89,19 @@ impl Health {
         }
     }
 
-    /// The problems that keep this node out of the quorum, or that keep the cluster from surviving a failure.
-    pub fn findings(&self) -> Vec<Finding> {
+    /// Records when this node has last committed a canary. Adds the problems that keep it out of the quorum,
+    /// or that keep the cluster from surviving a failure.
+    pub fn observe(&self, observations: &Observations) {
         let recovery = self.voting.recovery().map(|recovery| recovery.to_string());
         let cannot_vote = recovery.or_else(|| self.canaries.stalled_because());
         let mut findings = Vec::from_iter(cannot_vote.map(|text| Topic::Commit.finding(text)));
 
         let mut risks = Vec::from_iter(self.contradicting_states());
         risks.extend(self.membership.reduced_quorum(self.liveness.has_quorum()));
-        risks.extend(self.canaries.broken_links());
         findings.extend(risks.into_iter().map(|text| Topic::Replication.finding(text)));
+        findings.extend(self.canaries.broken_links());
         findings.extend(self.store.slow_disk_advice().map(|text| Topic::SlowLog.finding(text)));
-        findings
-    }
-
-    /// The proof that this node commits. It is empty until the node has applied one of its own canaries.
-    pub fn proofs(&self) -> Vec<Proof> {
-        let proof =
-            |age| Proof { check: Topic::Commit.id().into(), tried_ms_ago: statedb::Millis::from(age).0 };
-        Vec::from_iter(self.canaries.age().map(proof))
+        observations.sample(Check::Commit, self.canaries.applied_at(), findings);
     }
 
     /// Compares this node's newest state digest with the peers' digests. Returns `None` before the first

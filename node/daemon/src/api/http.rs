@@ -28,8 +28,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use super::parts::Parts;
 use super::readiness;
+use crate::parts::Parts;
 
 /// Timeout for reading a request header. Also the idle timeout of a connection.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(20);

@@ -1,61 +1,24 @@
-//! The parts of a running sidecar, and their metrics.
+//! The metrics of a running sidecar.
 //!
 //! Cluster-wide metrics are equal on all up-to-date nodes, so a dashboard takes their maximum, not their sum.
 //! No metric contains the name of a user, a file or a share.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use cluster::net::transport::Transport;
-use cluster::raft::RaftNode;
-use health::name_of;
-use parking_lot::Mutex;
+use health::{Topic, name_of};
 use prometheus_client::encoding::prometheus_text;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use proto::pb::ops::v1::{Condition, OpenFiles};
-use smb_service::service::{self, SmbService};
 use statedb::{CopiedOpens, Durability, OpenState, State};
-use steering::idle_clients::IdleClients;
-use steering::public_addresses::{ClusterAddresses, OwnAddresses};
-use storage::Storage;
-use support::health_warning::{HealthWarning, Topic};
 use support::log_queue::LOG;
 use support::metrics::{self, gauge, gauges};
 use support::os;
 
-use super::reports::Reports;
-use crate::config::Config;
-
-/// The components of the sidecar whose state the API reports.
-#[derive(Debug)]
-pub(crate) struct Parts {
-    pub(crate) config: Arc<Config>,
-    pub(crate) started_at: Instant,
-    pub(crate) transport: Transport,
-    pub(crate) raft: Arc<RaftNode>,
-    pub(crate) smbd: service::Context,
-    /// Set once the service for the local Samba has started.
-    pub(crate) smb_service: Arc<OnceLock<Arc<SmbService>>>,
-    pub(crate) storage: Storage,
-    pub(crate) idle_clients: Arc<IdleClients>,
-    pub(crate) addresses: Arc<ClusterAddresses>,
-    pub(crate) own_addresses: Arc<OwnAddresses>,
-    pub(crate) dfs_warning: HealthWarning,
-    pub(crate) placements_warning: HealthWarning,
-    pub(crate) untried_addresses: HealthWarning,
-    pub(crate) disk_space: Arc<Mutex<DiskSpace>>,
-    pub(crate) reports: Reports,
-}
-
-/// The size and the free space of the file system that holds the data directory. Both are 0 if unknown.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct DiskSpace {
-    pub(crate) total_bytes: u64,
-    pub(crate) free_bytes: u64,
-}
+use crate::parts::Parts;
 
 impl Parts {
     /// All metrics in the text format of Prometheus.
@@ -87,6 +50,7 @@ impl Parts {
         }
         self.count_opens_afresh().await;
         self.register_verdict(registry);
+        self.register_checks(registry);
         self.raft.register_metrics(registry);
         self.smbd.lease.register_metrics(registry);
         self.smbd.history.register_metrics(registry, &self.raft.applied.history());
@@ -96,6 +60,15 @@ impl Parts {
         let mut text = String::new();
         prometheus_text::encode(&mut text, &all).expect("writing to a String cannot fail");
         text
+    }
+
+    fn register_checks(&self, registry: &mut Registry) {
+        let outcomes = Family::<[(&str, &str); 2], Gauge>::default();
+        for (check, outcome) in self.smbd.observations.outcomes(Instant::now()) {
+            outcomes.get_or_create(&[("check", check.name()), ("outcome", outcome.name())]).set(1);
+        }
+        let help = "Always 1, with each periodic check of this node and its last outcome as labels";
+        registry.register("check_info", help, outcomes);
     }
 
     fn register_verdict(&self, registry: &mut Registry) {
@@ -147,15 +120,19 @@ impl Parts {
             names.get_or_create(&[("node", node.node_id.to_string()), ("name", node.name.clone())]).set(1);
         }
         registry.register("node_info", "Always 1, with a node's id and name as labels", names);
-        let own = verdict.nodes.iter().find(|node| node.node_id == self.config.node.id);
-        let is_ready = own.is_some_and(|own| own.is_ready);
+        let own = verdict.node(self.config.node.id);
+        let is_ready = own.is_some_and(|own| own.fitness.is_ready);
         registry.register("ready", "1 if this node is ready to serve clients", gauge(is_ready));
         let help = "1 if new clients should be sent to this node, as reported by /readyz";
-        registry.register("admits_clients", help, gauge(own.is_some_and(|own| own.admits_clients)));
+        registry.register(
+            "admits_clients",
+            help,
+            gauge(own.is_some_and(|own| own.fitness.admits_no_clients_because.is_none())),
+        );
         let serves = is_ready && self.smbd.lease.runs() && own.is_some_and(|own| own.drain.is_none());
         let help = "1 if this node is ready, is not drained, and holds a service lease for its SMB server";
         registry.register("serving", help, gauge(serves));
-        let nodes = verdict.nodes.iter().map(|node| (node.node_id, node.can_take_over));
+        let nodes = verdict.nodes.iter().map(|node| (node.node_id, node.fitness.can_take_over));
         let help = "1 if the given node can take over another node's clients and their handles";
         registry.register("can_take_over", help, gauges("node", nodes));
     }

@@ -7,14 +7,14 @@
 //! difference is reported.
 
 use cluster::authentication::Authenticator;
+use health::Topic;
 use health::facts::Difference;
 use proto::pb::ops::v1::{Facts, Finding, NodeReport};
 use proto::pb::raft::v1::ReportRequest;
 use smb_service::checks::probes::is_about_accounts;
 use statedb::NodeId;
-use support::health_warning::Topic;
 
-use super::parts::Parts;
+use crate::parts::Parts;
 
 const PURPOSE: &str = "the proof of a file server";
 
@@ -25,9 +25,9 @@ const ACCOUNTS_DIFFER: &str =
 /// authentication tag over these two ids. Since TLS verifies who the sender is, no other node can replay that
 /// proof.
 #[derive(Clone, Copy)]
-pub(super) struct Route {
-    pub(super) from: NodeId,
-    pub(super) to: NodeId,
+pub(crate) struct Route {
+    pub(crate) from: NodeId,
+    pub(crate) to: NodeId,
 }
 
 impl Route {
@@ -35,11 +35,11 @@ impl Route {
         [self.from.0, self.to.0].map(u64::to_le_bytes).concat()
     }
 
-    pub(super) fn proof(self, authenticator: &Authenticator) -> Vec<u8> {
+    pub(crate) fn proof(self, authenticator: &Authenticator) -> Vec<u8> {
         authenticator.tag(PURPOSE, &self.bytes())
     }
 
-    pub(super) fn is_from_file_server(self, authenticator: &Authenticator, proof: &[u8]) -> bool {
+    pub(crate) fn is_from_file_server(self, authenticator: &Authenticator, proof: &[u8]) -> bool {
         authenticator.is_authentic(PURPOSE, &self.bytes(), proof)
     }
 }
@@ -73,7 +73,7 @@ impl Parts {
     }
 
     /// Asks a peer for its report. Returns `None` if it does not respond in time.
-    pub(super) async fn report_of(&self, peer: NodeId) -> Option<NodeReport> {
+    pub(crate) async fn report_of(&self, peer: NodeId) -> Option<NodeReport> {
         let authenticator = self.smbd.replica.authenticator();
         let here = self.raft.id();
         let proof = Route { from: here, to: peer }.proof(authenticator);
@@ -93,7 +93,7 @@ fn drop_accounts(facts: &mut Vec<Facts>) {
 
 /// Copies a reported difference between nodes, replacing any details about user accounts with a generic
 /// message. The copy is safe to show to a node that lacks the file servers' key.
-pub(super) fn without_accounts(difference: &Difference) -> Difference {
+pub(crate) fn without_accounts(difference: &Difference) -> Difference {
     let mut difference = difference.clone();
     if is_about_accounts(&difference.kind) {
         difference.finding = Finding { text: ACCOUNTS_DIFFER.to_owned(), ..difference.finding };

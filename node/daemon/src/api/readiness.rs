@@ -11,8 +11,8 @@ use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::{HealthReporter, HealthService};
 
-use super::parts::Parts;
 use super::rpc::REQUEST_LEN_MAX;
+use crate::parts::Parts;
 
 /// How often the gRPC health status is updated. Load balancers poll about once a second.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
@@ -24,7 +24,10 @@ const WHOLE_SERVER: &str = "";
 /// reason why the node is not ready. The second line is the verdict on the cluster.
 pub(super) fn answer(parts: &Parts) -> (bool, String) {
     let verdict = parts.verdict();
-    let reason = verdict.admits_no_clients_because(parts.config.node.id);
+    let reason = match verdict.node(parts.config.node.id) {
+        Some(own) => own.fitness.admits_no_clients_because,
+        None => Some("this node is not a member of the cluster"),
+    };
     (reason.is_none(), format!("{}\n{}\n", reason.unwrap_or("ok"), verdict.public_summary()))
 }
 

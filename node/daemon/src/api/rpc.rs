@@ -5,7 +5,6 @@ pub mod events;
 pub mod handles;
 mod listing;
 pub(crate) mod ops;
-mod report;
 mod share_listing;
 
 #[cfg(test)]

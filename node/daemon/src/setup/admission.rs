@@ -39,10 +39,10 @@ use super::founding::reservation;
 use super::inspection::Inspection;
 use super::joining::key_hash;
 use super::tokens::{ADVICE, Tokens};
-use crate::api::parts::Parts;
 use crate::config::Config;
 use crate::files::read;
 use crate::node_file::NodeFile;
+use crate::parts::Parts;
 
 /// How often the membership is compared with `node.toml`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

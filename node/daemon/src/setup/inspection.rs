@@ -10,6 +10,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 use std::{fs, thread};
 
+use health::{Kind, Topic};
 use proto::pb::ops::v1::Facts;
 use samba::CommandError;
 use samba::config::{ConfigError, Problem, ShareSection};
@@ -19,7 +20,6 @@ use smb_service::checks::probes;
 use smb_service::checks::rehearsal::ROOT;
 use smb_service::config::SambaConfig;
 use storage::config::{Recognised, RootsInUse, recognise};
-use support::health_warning::{Kind, Topic};
 use support::mounts::Mounts;
 
 const ID_SOURCE: Kind = Kind {

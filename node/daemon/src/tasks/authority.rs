@@ -4,25 +4,24 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::Instant;
 
 use cluster::net::pki::Authority;
+use health::{Check, Topic};
 use proto::pb::raft::v1::CopyAuthorityResponse;
 use statedb::NodeId;
-use support::health_warning::Topic;
 use support::os;
 use tokio::time::sleep;
 
-use super::parts::Parts;
-use super::privacy::Route;
-
-const INTERVAL: Duration = Duration::from_secs(3);
+use crate::api::privacy::Route;
+use crate::parts::Parts;
 
 /// Merges the copies of the other file servers into this one's. Never returns.
 pub(crate) async fn run(parts: Arc<Parts>) {
     if parts.config.samba.is_none() || parts.config.node.plain_text {
         return std::future::pending().await;
     }
+    parts.smbd.observations.expect(Check::Authority, Instant::now());
     loop {
         let mut copies = Vec::new();
         for peer in parts.raft.peer_client().reachable() {
@@ -45,8 +44,8 @@ pub(crate) async fn run(parts: Arc<Parts>) {
                 }),
             }
         });
-        parts.smbd.survey.set(Topic::Certificate, found.await.into());
-        sleep(INTERVAL).await;
+        parts.smbd.observations.set(Check::Authority, found.await);
+        sleep(Check::Authority.interval()).await;
     }
 }
 

@@ -6,16 +6,13 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use support::health_warning::{Kind, Topic};
+use health::{Check, Found, Kind, Topic};
 use support::program;
-use support::survey::Found;
 use tokio::time::sleep;
 
-use super::parts::Parts;
-
-const INTERVAL: Duration = Duration::from_secs(10);
+use crate::parts::Parts;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -37,7 +34,8 @@ const RULES: Kind = Kind {
 };
 
 /// Publishes this node's rules as facts. Never returns.
-pub(crate) async fn watch(parts: Arc<Parts>) {
+pub(super) async fn watch(parts: Arc<Parts>) {
+    parts.smbd.observations.expect(Check::Firewall, Instant::now());
     loop {
         let addresses = parts.addresses.at_this_site();
         let mut listing = String::new();
@@ -47,8 +45,8 @@ pub(crate) async fn watch(parts: Arc<Parts>) {
         }
         let rules = addresses.iter().map(|entry| (entry.address, rules_for(entry.address, &listing)));
         let facts = Vec::from_iter((!addresses.is_empty()).then(|| RULES.facts(rules)));
-        parts.smbd.survey.set(Topic::Network, Found { facts, ..Found::default() });
-        sleep(INTERVAL).await;
+        parts.smbd.observations.set(Check::Firewall, Found { facts, ..Found::default() });
+        sleep(Check::Firewall.interval()).await;
     }
 }
 

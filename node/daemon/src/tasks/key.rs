@@ -4,16 +4,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cluster::authentication::Authenticator;
+use health::{Check, Topic};
 use proto::pb::ops::v1::Finding;
 use statedb::{OpenDescription, State};
-use support::health_warning::Topic;
-use support::survey::Found;
 use tokio_util::sync::CancellationToken;
 
-use super::parts::Parts;
 use crate::config::Config;
-
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+use crate::parts::Parts;
 
 /// The pause between two scans for untagged opens is this value times the number of opens. This limits the
 /// cost of scanning in a cluster with very many opens.
@@ -37,13 +34,10 @@ fn load(config: &Config, authenticator: &Authenticator) -> anyhow::Result<()> {
     clusterd::Key::load(&config.key_file()).map(|key| authenticator.set_key(&key.secret_for_tags()))
 }
 
-/// Starts the periodic check of the file servers' key. Does nothing on a node without Samba.
-pub(crate) fn watch(parts: &Arc<Parts>, stop: &CancellationToken) {
-    if parts.config.samba.is_some() {
-        let mut probe = KeyProbe { parts: Arc::clone(parts), last_scan: None };
-        let run = move || Found { findings: probe.run(), ..Found::default() };
-        parts.smbd.survey.start(Topic::Key, CHECK_INTERVAL, stop, run);
-    }
+/// Starts the periodic check of the file servers' key.
+pub(super) fn watch(parts: &Arc<Parts>, stop: &CancellationToken) {
+    let mut probe = KeyProbe { parts: Arc::clone(parts), last_scan: None };
+    parts.smbd.observations.repeat(Check::Key, stop, move || probe.run().into());
 }
 
 struct KeyProbe {

@@ -6,14 +6,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use health::Verdict;
+use health::{Judged, Verdict};
 use remediation::{Ages, Cluster, Report};
 use statedb::{Command, NodeId, Outcome, Owner, Remedy, State, Step, Votes};
-use support::checks::Check;
 use tokio::time::sleep;
 use tracing::{debug, error, info, warn};
 
-use super::parts::Parts;
+use crate::parts::Parts;
 
 /// The pause between two calls of `decide`, as long as no remedy is due.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -57,14 +56,14 @@ impl Parts {
         // it may be this node that is cut off from the network.
         let silent =
             known.into_iter().filter(|id| verdict.has_quorum && self.is_silent(*id, &verdict)).collect();
-        let working = verdict.nodes.iter().filter(|node| node.votes).map(|node| NodeId(node.node_id));
-        let votes = Votes { majority: health::majority(&verdict.nodes) as u64, working: working.collect() };
+        let working = verdict.nodes.iter().filter(|node| node.fitness.votes).map(|node| NodeId(node.node_id));
+        let votes = Votes { majority: verdict.majority as u64, working: working.collect() };
         // Joint consensus needs two majorities, and `votes` describes only one.
         let are_voters_changing = self.raft.members().is_joint();
         let moves_addresses = !self.addresses.get().is_empty();
         let is_leader = replica.is_leader();
         let suspects = replica.read(|state| remediation::suspects(state, &reports));
-        self.smbd.checks.suspects.send_replace(suspects);
+        self.smbd.observations.suspects.send_replace(suspects);
         replica.read(|state| {
             ages.advance(state, &reports, &silent, self.started_at.elapsed());
             if !verdict.has_quorum || !is_leader || are_voters_changing {
@@ -75,34 +74,18 @@ impl Parts {
     }
 
     fn reports_for_remediation(&self, verdict: &Verdict) -> BTreeMap<NodeId, Report> {
-        let mut reports = BTreeMap::new();
-        for node in &verdict.nodes {
+        let report_of = |node: &Judged| {
             let id = NodeId(node.node_id);
-            let Some(report) = node.report.as_ref().filter(|report| report.has_samba || node.up) else {
-                continue;
-            };
             let age = if id == self.raft.id() { Duration::ZERO } else { self.reports.age(id) };
-            let report = Report {
-                checks: report.checks.iter().filter_map(|check| Check::of_report(check, age)).collect(),
-                // An SMB server other than Samba does not report how many clients it has, so use its number
-                // of opens as an estimate.
-                clients: if report.has_samba { report.clients } else { node.opens },
-                has_connections: report.has_connections || !report.has_samba,
-                has_stuck_processes: report.has_stuck_processes,
-                fence_may_reboot: report.fence_may_reboot,
-                is_standby: verdict.is_standby(node),
-                could_serve: verdict.could_serve(node),
-            };
-            reports.insert(id, report);
-        }
-        reports
+            Some((id, Report::of(node, age)?))
+        };
+        verdict.nodes.iter().filter_map(report_of).collect()
     }
 
     /// Whether a node has been unreachable for at least `node_down_after`. A quick restart of its sidecar
     /// does not count.
     fn is_silent(&self, id: NodeId, verdict: &Verdict) -> bool {
-        let silent_for_ms =
-            verdict.nodes.iter().find(|node| node.node_id == id.0).and_then(|node| node.silent_for_ms);
+        let silent_for_ms = verdict.node(id.0).and_then(|node| node.silent_for_ms);
         let silent_for = silent_for_ms.map_or_else(|| self.started_at.elapsed(), Duration::from_millis);
         !self.smbd.replica.is_reachable(id) && silent_for >= self.raft.timeouts().now().node_down_after()
     }

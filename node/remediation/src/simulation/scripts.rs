@@ -13,8 +13,8 @@ use std::error::Error;
 use std::fmt::Write;
 use std::time::Duration;
 
+use health::probe::{CheckResult, Probe};
 use statedb::{Command, NodeId, RemediationLimit};
-use support::checks::{CheckResult, Probe};
 
 use super::world::{Fence, Following, World};
 
@@ -96,6 +96,7 @@ impl World {
         match event {
             "clients" => self.machine(node).clients += 10,
             "no-clients" => self.machine(node).clients = 0,
+            "idle-clients" => self.machine(node).has_idle_clients = true,
             "slow-writes" => self.machine(node).has_slow_writes = true,
             "busy" | "idle" => self.machine(node).is_busy = event == "busy",
             "restart-smbd" => self.end_smbd(node),

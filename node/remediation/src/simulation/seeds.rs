@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use health::probe::CheckResult::{self, Fails, Hangs, Overloaded, RefusesNewcomers};
+use health::probe::Probe;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use statedb::{NodeId, RemediationLimit, Remedy, Step, StorageState};
-use support::checks::CheckResult::{self, Fails, Hangs, Overloaded, RefusesNewcomers};
-use support::checks::Probe;
 
 use super::world::{Fence, Following, TICK, World, mount, unused_share, used_share};
 use crate::Ages;

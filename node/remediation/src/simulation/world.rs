@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use health::probe::{CheckResult, Demand, Probe};
+use health::{Check, Impact, Observations};
 use statedb::{
     Arbiter, ChangeSettings, Command, Instance, Limits, Millis, NodeId, Outcome, RemediationLimit, Remedy,
     SettingsChange, ShareName, State, Step, StorageChange, StorageState, Timestamp, Votes, fixtures,
 };
-use support::checks::{CheckResult, Checks, Demand, Probe};
 
 use crate::{Ages, Cluster, Report, decide, suspects};
 
@@ -44,6 +45,8 @@ pub(super) struct Machine {
     /// The machine's actual faults, whether or not a probe has noticed them.
     pub(super) faults: BTreeMap<Probe, CheckResult>,
     pub(super) clients: u64,
+    /// Whether they send no request to [`used_share`].
+    pub(super) has_idle_clients: bool,
     /// The shares besides [`used_share`] to which clients are connected.
     pub(super) connected: BTreeSet<Probe>,
     /// The other probes for which requests arrive: those of further shares, and logons.
@@ -61,7 +64,7 @@ pub(super) struct Machine {
     has_clients_since: Option<Duration>,
     smbd_starts_at: Duration,
     fenced_at: Duration,
-    checks: Checks,
+    observations: Observations,
     tried_at: BTreeMap<Probe, Duration>,
 }
 
@@ -151,7 +154,7 @@ impl World {
         let now = self.now;
         let machine = self.machine(id);
         machine.off_since.get_or_insert(now);
-        machine.checks.suspend(|_| true);
+        Check::ALL.iter().for_each(|check| machine.observations.suspend(*check));
     }
 
     pub(super) fn end_smbd(&mut self, id: NodeId) {
@@ -159,7 +162,9 @@ impl World {
         self.commit(&Command::NodeDown { node: id, incarnation, silence: None });
         self.waiting += std::mem::take(&mut self.machine(id).clients);
         self.machine(id).smbd_starts_at = self.now + SMBD_STARTS_AFTER;
-        self.machine(id).checks.suspend(needs_smbd);
+        for check in [Check::Link, Check::Reach, Check::ShareEntry] {
+            self.machine(id).observations.suspend(check);
+        }
     }
 
     /// Returns the result that `probe` would have if it ran on machine `id` now.
@@ -191,7 +196,7 @@ impl World {
         let reports = self.reports();
         let suspects = suspects(&self.state, &reports);
         for machine in self.machines.values() {
-            machine.checks.suspects.send_replace(suspects.clone());
+            machine.observations.suspects.send_replace(suspects.clone());
         }
         for _ in 0..100 {
             let Some(remedy) = self.decide(&reports) else { return };
@@ -297,14 +302,15 @@ impl World {
             let machine = &self.machines[&id];
             // Run a probe more often while it is failing on any node. This mirrors a real sidecar, which then
             // probes at least every two seconds.
-            let interval = match &*machine.checks.suspects.borrow() {
+            let interval = match &*machine.observations.suspects.borrow() {
                 suspects if suspects.new.contains(&probe) => Duration::ZERO,
                 suspects if suspects.all.contains(&probe) => machine.probe_interval.min(4 * TICK),
                 _ => machine.probe_interval,
             };
             let is_due = machine.tried_at.get(&probe).is_none_or(|at| self.now - *at >= interval);
             if is_due && !machine.is_busy && (self.state.is_service_up(id) || !needs_smbd(&probe)) {
-                machine.checks.note(probe.clone(), self.origin + self.now, self.truth(id, &probe), "why");
+                let impact = Impact::new(self.truth(id, &probe), "why");
+                machine.observations.record_probe(&probe, self.origin + self.now, impact);
                 let now = self.now;
                 self.machine(id).tried_at.insert(probe, now);
             }
@@ -335,15 +341,18 @@ impl World {
                 let is_needed = is_busy || !probe.is_of_storage();
                 Demand {
                     is_in_use: is_needed || machine.connected.contains(probe),
-                    is_felt: (is_needed && *probe != Probe::Logon) || machine.requested.contains(probe),
+                    is_felt: (is_needed && *probe != Probe::Logon && !(is_busy && machine.has_idle_clients))
+                        || machine.requested.contains(probe),
                 }
             };
+            let known = machine.tried_at.keys().chain(&machine.connected).chain(&machine.requested);
+            let demand = known.map(|probe| (probe.clone(), demand(probe))).collect();
             let has_storage = matches!(
                 self.storage_state(id),
                 None | Some(StorageState::Attached | StorageState::Released)
             );
             Report {
-                checks: machine.checks.report(self.origin + self.now, demand),
+                checks: machine.observations.probe_results(self.origin + self.now, &demand),
                 clients: machine.clients,
                 has_connections: !machine.requested.is_empty(),
                 is_standby: machine.is_standby

@@ -7,9 +7,11 @@
 //! nodes, the difference is reported only as information, which helps to explain a failed rehearsal.
 
 mod access;
+mod blocked_requests;
 mod domain;
 mod empty_server;
 pub mod lost_protections;
+mod renamed_folders;
 mod starvation;
 
 use std::fs;
@@ -19,6 +21,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use cluster::authentication::Authenticator;
+use health::{Check, Found, Kind, Reading, Topic};
 use nix::sys::statvfs::statvfs;
 use proto::pb::ops::v1::{Facts, Finding};
 use samba::config::{Overlap, ShareSection};
@@ -26,8 +29,6 @@ use samba::identity::Tools;
 use samba::{CommandError, VersionError};
 use statedb::State;
 use support::error_chain::chain;
-use support::health_warning::{Kind, Topic};
-use support::survey::Found;
 use tokio_util::sync::CancellationToken;
 
 use self::domain::Member;
@@ -37,6 +38,7 @@ use crate::config::SambaConfig;
 use crate::context::Context;
 use crate::installation::shares::Shares;
 use crate::installation::{SHIM, VERSION_ADVICE};
+use crate::lifecycle::registrar::Registrar;
 
 const SERVER_OPTION: Kind = Kind {
     topic: Topic::Settings,
@@ -97,12 +99,6 @@ const USER: Kind = Kind {
     ..SHARE
 };
 
-/// The pause between two runs of a probe.
-const INTERVAL: Duration = Duration::from_secs(1);
-
-/// The pause between two runs of the logon probe, which sends a request to a domain controller.
-const LOGON_INTERVAL: Duration = Duration::from_secs(3);
-
 /// How long the SIDs and Samba's version are cached. They are then read again, even if the files that they
 /// come from look unchanged.
 const CACHED_FOR: Duration = Duration::from_secs(300);
@@ -119,12 +115,13 @@ pub fn is_about_accounts(kind: &str) -> bool {
 /// Starts the probe that checks the installed Samba version. It is the only probe that needs no `smb.conf`.
 pub(crate) fn start_for_version(samba: &SambaConfig, context: &Context, stop: &CancellationToken) {
     let mut installed = Installed { smbd: samba.smbd.clone(), last_success: None };
-    context.survey.start(Topic::InstalledSamba, INTERVAL, stop, move || installed.probe().into());
+    context.observations.repeat(Check::InstalledSamba, stop, move || installed.probe().into());
 }
 
 /// Starts the probes that need `smb.conf`.
-pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context, stop: &CancellationToken) {
-    let survey = &context.survey;
+pub(crate) fn start(samba: &SambaConfig, registrar: &Arc<Registrar>, stop: &CancellationToken) {
+    let (shares, context) = (&registrar.smbd.shares, &registrar.context);
+    let observations = &context.observations;
     let tools = Tools::beside(&samba.testparm, &samba.smb_conf);
     let of_options = Arc::clone(shares);
     let has_dfs = samba.dfs.is_some();
@@ -133,7 +130,7 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
     let smb_conf = samba.smb_conf.clone();
     let run_dir = samba.run_dir.clone();
     let replica = context.replica.clone();
-    survey.start(Topic::SmbConf, INTERVAL, stop, move || {
+    observations.repeat(Check::SmbConf, stop, move || {
         let mut found = options(&of_options, has_dfs, daemon, &at_start, replica.authenticator());
         // Report a missing `smb.conf`. A restarted sidecar uses a saved copy of the options until it has read
         // the file in full, so it would not otherwise notice.
@@ -145,12 +142,12 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
 
     let mut starvation = Starvation::default();
     let of_node = context.clone();
-    survey.start(Topic::CpuLimit, INTERVAL, stop, move || starvation.probe(&of_node).into());
+    observations.repeat(Check::CpuLimit, stop, move || starvation.probe(&of_node).into());
 
     let mut sids = Sids { tools: tools.clone(), smb_conf: samba.smb_conf.clone(), read: None };
     let of_sids = Arc::clone(shares);
     let replica = context.replica.clone();
-    survey.start(Topic::Identity, INTERVAL, stop, move || {
+    observations.repeat(Check::Identity, stop, move || {
         let mut found = sids.probe(&of_sids.config());
         let has_accounts = found.facts.iter().any(|kind| kind.what == USER.what && !kind.values.is_empty());
         if has_accounts && replica.authenticator().key_id().is_none() {
@@ -162,7 +159,7 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
 
     let replica = context.replica.clone();
     let directories = [&samba.run_dir, &shares.config().lock_directory].map(PathBuf::clone);
-    survey.start(Topic::Space, INTERVAL, stop, move || {
+    observations.repeat(Check::Space, stop, move || {
         let needed = SPACE_MIN + SPACE_PER_OPEN * replica.read(State::opens_len) as u64;
         directories.iter().find_map(|directory| lack_of_space(directory, needed)).into()
     });
@@ -170,11 +167,12 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
     access::start(&tools, &samba.smb_conf, shares, context, stop);
     empty_server::start(samba, shares, context, stop);
     lost_protections::start(samba, shares, context, stop);
+    blocked_requests::start(registrar, stop);
+    renamed_folders::start(registrar, stop);
 
     let shares = Arc::clone(shares);
     let mut member = Member::new(tools, has_dfs);
-    let checks = Arc::clone(&context.checks);
-    survey.start(Topic::Winbindd, LOGON_INTERVAL, stop, move || member.probe(&shares.config(), &checks));
+    observations.repeat(Check::Winbindd, stop, move || member.probe(&shares.config()));
 }
 
 /// Replaces each `preexec` command in these `smb.conf` lines with a keyed hash. A command may contain a
@@ -239,7 +237,8 @@ fn options(
     Found {
         findings: findings.chain(in_database).chain(changed).chain(moved).chain(unusable).collect(),
         facts: of_options.into_iter().chain([TOPOLOGY.facts([("", topology)])]).chain(names).collect(),
-        read_at,
+        impact: None,
+        reading: read_at.map(Reading::SmbConfReadAt),
     }
 }
 

@@ -17,19 +17,18 @@ mod reach;
 mod shares;
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
-use shim_protocol::Reply;
+use health::probe::{CheckResult, HURRIED_INTERVAL, Probe};
+use health::{Check, Found, Impact, Kind, Reading, Topic};
+use shim_protocol::{Rehearsal, Reply};
 use statedb::{State, StorageState};
 use steering::public_addresses::{ClusterAddresses, PublicAddressConfig};
-use support::checks::{CheckResult, HURRIED_INTERVAL, Probe};
-use support::health_warning::{Kind, Topic};
 use support::mounts::Mounts;
-use support::survey::Found;
 use support::tcp_table::TcpCounters;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
@@ -42,7 +41,7 @@ use self::plan::{Key, Plan};
 use self::reach::{Reach, Unreached};
 pub use self::reach::{is_reachable, listeners_of};
 pub use self::shares::ROOT;
-use crate::context::{Context, OwnResults, RehearsalRequest};
+use crate::context::{Context, RehearsalRequest};
 use crate::lifecycle::incarnation::Incarnation;
 use crate::lifecycle::registrar::Registrar;
 use crate::opens::orphans::databases::with_databases;
@@ -64,14 +63,14 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// mostly for the new `smbd` process.
 const SERVING_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause between two rounds on a node without clients, while no node has a fault.
-const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+const IDLE_INTERVAL: Duration = Check::Reach.interval();
 
 /// How often the network links and the mounts are checked between rounds. A change can start the next round
 /// early.
 const MACHINE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often to look for urgent jobs between rounds.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Check::Coverage.interval();
 
 /// A step that takes this long is considered hung, and counts as failed.
 const HANGS_AFTER: Duration = Duration::from_secs(10);
@@ -135,13 +134,15 @@ pub(crate) async fn run(registrar: Arc<Registrar>, site: Site) {
             silent: BTreeMap::new(),
             has_databases: false,
             unanswered: 0,
+            smb_address: None,
         };
         smbd.ended().run_until_cancelled(rehearser.repeat()).await;
-        [Topic::Reach, Topic::Share, Topic::Reclaim]
-            .into_iter()
-            .for_each(|topic| context.survey.forget(topic));
-        context.checks.suspend(is_rehearsed);
-        context.rehearsals.own.send_replace(OwnResults::default());
+        for check in
+            [Check::Link, Check::Reach, Check::Share, Check::ShareEntry, Check::Reclaim, Check::Coverage]
+        {
+            context.observations.suspend(check);
+        }
+        context.demands.of_storage.send_replace(BTreeMap::new());
         smbd.ended().cancelled().await;
     }
 }
@@ -155,6 +156,8 @@ struct Rehearser<'a> {
     site: &'a Site,
     smbd: &'a Incarnation,
     reach: Reach,
+    /// See `NodeReport.smb_address`.
+    smb_address: Option<SocketAddr>,
     plan: Plan<'a>,
     hanging: Hanging,
     /// The number of consecutive rounds in which the `smbd` process did not ask for a job.
@@ -256,10 +259,10 @@ impl Rehearser<'_> {
             }
             match connected {
                 Ok((process, response)) => {
-                    let found = Found { facts: vec![NEGOTIATE.facts([("", response)])], ..Found::default() };
-                    self.context.survey.prove(Topic::Reach, began_at, found);
-                    self.context.checks.note(Probe::Link, began_at, CheckResult::Works, "");
-                    self.context.checks.note(Probe::Negotiate, began_at, CheckResult::Works, "");
+                    let works = Impact::new(CheckResult::Works, "");
+                    let found =
+                        Found { facts: vec![NEGOTIATE.facts([("", response)])], ..works.clone().into() };
+                    self.record(began_at, works, found);
                     counts_at = began_at;
                     has_failed = false;
                     let takes_jobs = self.round(process).await;
@@ -285,14 +288,14 @@ impl Rehearser<'_> {
         }
     }
 
-    fn report_unreached(&self, began_at: Instant, why: &Unreached, is_excused: bool) {
+    fn report_unreached(&mut self, began_at: Instant, why: &Unreached, is_excused: bool) {
         use CheckResult::{Fails, Overloaded, RefusesNewcomers, Unspecified, Works};
 
-        let Context { checks, survey, rehearsals, .. } = self.context;
+        let rehearsals = &self.context.rehearsals;
         let (link, negotiate) = match why {
             Unreached::LinkDown(_) | Unreached::NoInterface(..) => (Fails, Unspecified),
             // These failures concern only the sidecar's own connection. Real clients may well be served.
-            Unreached::Denied(_) | Unreached::Untried(_) => (Works, Unspecified),
+            Unreached::Denied(_) | Unreached::Untried(_) | Unreached::Elsewhere(_) => (Works, Unspecified),
             Unreached::Silent if is_excused => (Works, Unspecified),
             // An `smbd` that does not answer, or that closes the connection, has probably run out of
             // processes, file descriptors, memory or CPU time.
@@ -306,29 +309,36 @@ impl Rehearser<'_> {
             Unreached::Stopped | Unreached::Blocked(..) | Unreached::Other(_) => (Works, RefusesNewcomers),
         };
         let reason = why.to_string();
-        checks.note(Probe::Link, began_at, link, if link == Works { "" } else { &reason });
-        checks.note(Probe::Negotiate, began_at, negotiate, &reason);
-        if matches!(why, Unreached::LinkDown(_)) {
-            // Mark the link as having worked before, so that a missing carrier counts as a real fault rather
-            // than a setup mistake, even if the link has been down since this sidecar started.
-            checks.note_has_worked(&Probe::Link, 0);
-        }
+        // Mark the link as having worked before, so that a missing carrier counts as a real fault rather than
+        // a setup mistake, even if the link has been down since this sidecar started.
+        let of_link = Impact::new(link, if link == Works { "" } else { &reason })
+            .having_worked(matches!(why, Unreached::LinkDown(_)).then_some(0));
         if !matches!(why, Unreached::Blocked(..)) {
-            rehearsals.own.send_modify(|own| own.smb_address = None);
+            self.smb_address = None;
         }
         // A full server is healthy, as long as it serves the clients that it has.
         let is_full =
             matches!(negotiate, Overloaded | Unspecified) && link == Works && self.plan.has_clients();
-        let topic = match () {
-            () if is_excused => Topic::Untried,
-            () if is_full => Topic::Full,
-            () => Topic::Reach,
+        let unreached = format!("new clients cannot reach it: {reason}");
+        let finding = match why {
+            Unreached::Elsewhere(_) => Topic::Standby.finding(&reason),
+            _ if is_excused => Topic::Untried.finding(unreached),
+            _ if is_full => Topic::Full.finding(unreached),
+            _ => Topic::Reach.finding(unreached),
         };
-        survey.prove(
-            Topic::Reach,
+        self.record(
             began_at,
-            Some(topic.finding(format!("new clients cannot reach it: {reason}"))).into(),
+            of_link,
+            Found { findings: vec![finding], ..Impact::new(negotiate, &reason).into() },
         );
+    }
+
+    /// Records what an attempt to connect has shown of the link, and of `smbd`.
+    fn record(&self, began_at: Instant, of_link: Impact, of_smbd: Found) {
+        let observations = &self.context.observations;
+        observations.record_probe(&Probe::Link, began_at, of_link);
+        let reading = self.smb_address.map(Reading::SmbAddress);
+        observations.record(Check::Reach, began_at, Found { reading, ..of_smbd });
     }
 
     /// Waits until the next round is due. If `smbd` accepts jobs, an urgent job ends the wait early.
@@ -362,7 +372,7 @@ impl Rehearser<'_> {
     }
 
     fn interval(&self) -> Duration {
-        let suspects = self.context.checks.suspects.borrow();
+        let suspects = self.context.observations.suspects.borrow();
         if suspects.new.iter().any(is_rehearsed) {
             HURRIED_INTERVAL
         } else if !suspects.all.is_empty() || !self.plan.has_tried_all_shares {
@@ -393,8 +403,9 @@ impl Rehearser<'_> {
         let rehearsals = &self.context.rehearsals;
         let main_process = self.smbd.processes.main_process;
         loop {
-            let (socket, to) =
-                self.reach.prepare(main_process, self.site.public_addresses.at_this_site()).await?;
+            let (public, moving) =
+                (self.site.public_addresses.at_this_site(), self.context.server_addresses.moving());
+            let (socket, to) = self.reach.prepare(main_process, public, &moving).await?;
             let source = socket.local_addr()?;
             let requests = rehearsals.expect(source);
             self.smbd.opens.key_filter.page().set_rehearsal_port(source.port());
@@ -407,7 +418,7 @@ impl Rehearser<'_> {
                 continue;
             }
             rehearsals.admit(source);
-            rehearsals.own.send_modify(|own| own.smb_address = Some(to).filter(|to| !to.ip().is_loopback()));
+            self.smb_address = Some(to).filter(|to| !to.ip().is_loopback());
             lines.extend(self.reach.port());
             // With DFS, the servers may have different ServerGuids, so omit the first line, which contains
             // the GUID.
@@ -497,7 +508,7 @@ impl Rehearser<'_> {
 
     /// Returns the jobs for a round in the order in which they run. The flag says whether a job is urgent.
     fn order(&self) -> Vec<(Key, bool)> {
-        let suspects = self.context.checks.suspects.borrow();
+        let suspects = self.context.observations.suspects.borrow();
         let mut due = Vec::new();
         for (key, job) in self.plan.due().filter(|(key, _)| !self.hanging.blocks(key, &self.plan)) {
             let probe = match &key {
@@ -559,7 +570,8 @@ impl Rehearser<'_> {
             self.unanswered = 0;
             is_first = false;
             let job = self.plan.job(&key).expect("the plan does not change during a round");
-            let _ = reply.send(Reply::Rehearse(Box::new(job.rehearsal.clone())));
+            let share = self.smbd.opens.smbd.shares.spelling(&job.rehearsal.share);
+            let _ = reply.send(Reply::Rehearse(Box::new(Rehearsal { share, ..job.rehearsal.clone() })));
             let began_at = Instant::now();
             let has_failed_before = job.failure().is_some();
             match timeout(HANGS_AFTER, process.next()).await {

@@ -9,12 +9,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fs, iter};
 
+use health::{Check, Topic};
 use proto::pb::ops::v1::Finding;
 use samba::CommandError;
 use samba::config::ConfigError;
 use samba::running::RunningSmbd;
 use support::error_chain::chain;
-use support::health_warning::Topic;
 use support::os;
 use tokio::time::sleep;
 use tracing::warn;
@@ -68,7 +68,7 @@ pub(crate) async fn retry<T, F: Future<Output = Result<T, SmbServiceError>>>(
             let missing = os::run_blocking(move || why_missing(&smb_conf, &run_dir)).await;
             match missing {
                 Some(missing) if is_of_smb_conf(&error) => {
-                    context.survey.set(Topic::SmbConf, Some(missing).into())
+                    context.observations.set(Check::SmbConf, Some(missing))
                 }
                 _ => break,
             }
@@ -76,9 +76,7 @@ pub(crate) async fn retry<T, F: Future<Output = Result<T, SmbServiceError>>>(
             sleep(MISSING_INTERVAL).await;
         }
         if !was_missing {
-            context
-                .survey
-                .set(Topic::SmbConf, Some(Topic::SmbConf.finding(chain(&error).to_string())).into());
+            context.observations.set(Check::SmbConf, Some(Topic::SmbConf.finding(chain(&error).to_string())));
             sleep(RETRY_INTERVAL).await;
         }
     }

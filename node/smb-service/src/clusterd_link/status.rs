@@ -1,11 +1,11 @@
 //! Describes the condition of `clusterd` in this node's status and metrics.
 
+use health::Topic;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::registry::Registry;
 use proto::pb::clusterd::v1 as pb;
 use proto::pb::ops::v1::Finding;
 use statedb::{DATABASE_BYTES_MAX, State};
-use support::health_warning::Topic;
 use support::metrics::gauge;
 
 use super::{Clusterd, Condition, REPORTED_AFTER_MS, why_kept_out};

@@ -3,11 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::time::Instant;
 
 use shim_protocol::{Rehearsed, Reply};
 use statedb::{DurableFileId, ShareName};
-use support::checks::{Demand, Probe};
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// A [`shim_protocol::Request::Rehearse`] from an `smbd` process. It consists of a job's result (`None` if
@@ -23,7 +21,6 @@ pub struct Rehearsals {
     /// connection to them. The port alone is not enough, because any local user can connect from the same
     /// port on another loopback address.
     processes: watch::Sender<BTreeMap<SocketAddr, ExpectedProcess>>,
-    pub own: watch::Sender<OwnResults>,
     pub of_cluster: watch::Sender<ClusterResults>,
 }
 
@@ -33,32 +30,6 @@ struct ExpectedProcess {
     sender: mpsc::Sender<RehearsalRequest>,
     /// Whether the connection has completed its SMB negotiation. Until then, the process is told to retry.
     has_negotiated: bool,
-}
-
-/// The results of this node's takeover rehearsals. They are copied into `NodeReport`, which documents the
-/// fields of the same names.
-#[derive(Clone, Debug, Default)]
-pub struct OwnResults {
-    pub storage_moves: bool,
-    pub smb_address: Option<SocketAddr>,
-    pub reaches: BTreeMap<u64, bool>,
-    pub failed_handles: Vec<u64>,
-    pub own_handles: BTreeMap<u64, bool>,
-    pub entered_shares: Vec<u64>,
-    pub reclaimed_shares: Vec<u64>,
-    /// The shares and mounts that clients of this node use, or have asked for.
-    pub demand: BTreeMap<Probe, Demand>,
-    pub untried: Option<Untried>,
-}
-
-/// Describes the shares and users that have not been rehearsed yet.
-#[derive(Clone, Debug)]
-pub struct Untried {
-    /// Names one of the shares or users that are waiting for a rehearsal.
-    pub what: String,
-    /// The time at which the backlog of shares and users that await a rehearsal last changed from empty to
-    /// non-empty.
-    pub since: Instant,
 }
 
 /// The information that the rehearsals need from the reports of all nodes.

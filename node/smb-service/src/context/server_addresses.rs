@@ -76,6 +76,13 @@ impl ServerAddresses {
         !self.listed().is_empty() || !self.of_machine.lock().moving.is_empty()
     }
 
+    /// The addresses that are known to move, whichever program moves them.
+    pub(crate) fn moving(&self) -> Vec<IpNet> {
+        let mut all = self.listed();
+        all.extend(self.of_machine.lock().moving.iter().copied().map(IpNet::from));
+        all
+    }
+
     /// See `NodeReport.managed_addresses`.
     pub(crate) fn managed(&self) -> Vec<String> {
         let is_current = self.listed().is_empty();

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use health::{Check, Observations, Topic};
 use parking_lot::Mutex;
 use samba::config::{ConfigError, HOMES, Problem, SambaConfig, ShareSection};
 use statedb::{Directory, ShareName};
@@ -19,13 +20,15 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use super::saved_options::SavedOptions;
-use crate::reporting::problems::Problems;
 
 /// How often `smb.conf` is read if no client enters a new share.
-const READ_INTERVAL: Duration = Duration::from_secs(5);
+const READ_INTERVAL: Duration = Check::ShareOptions.interval();
 
 /// The pause after each run of `testparm`, as a multiple of its run time. A run usually takes 30 ms.
 const PAUSE_FACTOR: u32 = 10;
+
+/// The longest pause. With the timeout of the next run, it stays within the lifetime of the check.
+const PAUSE_MAX: Duration = Duration::from_mins(4);
 
 /// How long an exiting `smbd` process may take to flush its buffers if a share uses libcephfs. The limit is
 /// well below 60 s, because clients must also reclaim their handles within that time.
@@ -47,7 +50,7 @@ pub(crate) struct Shares {
     unprotected: BTreeSet<ShareName>,
     /// The share with the DFS links.
     dfs: Option<ShareName>,
-    problems: Arc<Problems>,
+    observations: Arc<Observations>,
     saved: SavedOptions,
     known: Mutex<Known>,
     /// Wakes the task that reads `smb.conf`.
@@ -67,8 +70,10 @@ struct Known {
     read_at: Option<Instant>,
     /// The shares that clients have used.
     used: BTreeSet<ShareName>,
-    /// When a client last tried to enter each share.
-    requested_at: BTreeMap<ShareName, Instant>,
+    /// The recent requests for each share.
+    requests: BTreeMap<ShareName, Requests>,
+    /// See [`Shares::spelling`]. Names in ASCII are left out.
+    spellings: BTreeMap<ShareName, String>,
     /// The `smb.conf` sections that have problems. The key is the section's name, and the value is the share
     /// name that a client used to access the section. The two names can differ, as they do for `[homes]`.
     troubled: BTreeMap<ShareName, ShareName>,
@@ -76,15 +81,27 @@ struct Known {
     roots_in_use: BTreeMap<ShareName, BTreeSet<Directory>>,
 }
 
+/// The last requests of clients for one share.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Requests {
+    /// When the last tree connect began.
+    pub(crate) connected_at: Option<std::time::Instant>,
+    /// Whether that has succeeded.
+    pub(crate) has_entered: bool,
+    /// When another request last failed.
+    pub(crate) failed_at: Option<std::time::Instant>,
+}
+
 impl Known {
     fn new(config: SambaConfig) -> Self {
         Self {
+            spellings: spellings_in(&config.printed),
             config: Arc::new(config),
             error: None,
             is_missing: false,
             read_at: None,
             used: BTreeSet::new(),
-            requested_at: BTreeMap::new(),
+            requests: BTreeMap::new(),
             troubled: BTreeMap::new(),
             roots_in_use: BTreeMap::new(),
         }
@@ -100,16 +117,16 @@ impl Shares {
     /// If `testparm` fails, or no share of this Samba can have durable handles.
     pub(crate) fn read(
         config: &crate::config::SambaConfig,
-        problems: Arc<Problems>,
+        observations: Arc<Observations>,
     ) -> Result<Self, ConfigError> {
         let first = SambaConfig::read_quickly(&config.testparm, &config.smb_conf)?;
-        Ok(Self::new(config, first.with_defaults_of(&config.smbd)?, problems))
+        Ok(Self::new(config, first.with_defaults_of(&config.smbd)?, observations))
     }
 
     pub(crate) fn new(
         config: &crate::config::SambaConfig,
         first: SambaConfig,
-        problems: Arc<Problems>,
+        observations: Arc<Observations>,
     ) -> Self {
         Self {
             smbd: config.smbd.clone(),
@@ -117,7 +134,7 @@ impl Shares {
             smb_conf: config.smb_conf.clone(),
             unprotected: config.unprotected(),
             dfs: config.dfs.as_ref().map(|dfs| ShareName::new(&dfs.share)),
-            problems,
+            observations,
             saved: SavedOptions::new(config, &first),
             known: Mutex::new(Known::new(first)),
             read_soon: Notify::new(),
@@ -210,12 +227,20 @@ impl Shares {
         self.read_soon.notify_one();
     }
 
-    /// The shares that clients have recently tried to enter, or in which their requests have failed, each
-    /// with the time of the last such request.
-    pub(crate) fn requested(&self) -> Vec<(ShareName, std::time::Instant)> {
-        let requested_at = &mut self.known.lock().requested_at;
-        requested_at.retain(|_, at| at.elapsed() < REQUESTED_FOR);
-        requested_at.iter().map(|(share, at)| (share.clone(), at.into_std())).collect()
+    /// The shares that clients have recently tried to enter, or in which their requests have failed.
+    pub(crate) fn requested(&self) -> BTreeMap<ShareName, Requests> {
+        let all = &mut self.known.lock().requests;
+        all.retain(|_, it| it.connected_at.max(it.failed_at).is_some_and(|at| at.elapsed() < REQUESTED_FOR));
+        all.clone()
+    }
+
+    /// The name by which `smbd` finds a share. Samba's rules for case differ from those of a [`ShareName`],
+    /// for example for İ and the last Σ of a word, so this is the name as `smb.conf` has it.
+    pub(crate) fn spelling(&self, share: &[u8]) -> Vec<u8> {
+        let known = self.known.lock();
+        let written =
+            str::from_utf8(share).ok().and_then(|share| known.spellings.get(&ShareName::new(share)));
+        written.map_or(share, String::as_bytes).into()
     }
 
     /// For each section that has no fixed path, the roots in which clients of other nodes have handles. The
@@ -256,11 +281,30 @@ impl Shares {
         !unprotected.any(|name| config.section_of(name).map_or(!self.is_complete(), may_be_there))
     }
 
-    /// Records that a client is entering a share, or that its request there has failed. The status then shows
-    /// the share's problems until they are fixed.
-    pub(crate) fn note_use(&self, share: &ShareName) {
+    /// Records that a client is entering a share. The status then shows the share's problems until they are
+    /// fixed.
+    pub(crate) fn note_tree_connect(&self, share: &ShareName) {
+        self.note_use(share, |requests| {
+            requests.connected_at = Some(std::time::Instant::now());
+            requests.has_entered = false;
+        });
+    }
+
+    /// Records that the tree connect has succeeded.
+    pub(crate) fn note_entry(&self, share: &ShareName) {
+        if let Some(requests) = self.known.lock().requests.get_mut(share) {
+            requests.has_entered = true;
+        }
+    }
+
+    /// Records that a client's request in a share has failed.
+    pub(crate) fn note_failure(&self, share: &ShareName) {
+        self.note_use(share, |requests| requests.failed_at = Some(std::time::Instant::now()));
+    }
+
+    fn note_use(&self, share: &ShareName, note: impl FnOnce(&mut Requests)) {
         let mut known = self.known.lock();
-        known.requested_at.insert(share.clone(), Instant::now());
+        note(known.requests.entry(share.clone()).or_default());
         if !known.used.insert(share.clone()) {
             return;
         }
@@ -301,7 +345,7 @@ impl Shares {
             // Sleep in proportion to how long `testparm` ran, in order to limit its CPU use. Cap the pause
             // after a failure, because a failed run spends its time waiting (for `clusterd`, for example)
             // rather than computing.
-            let pause_max = if self.known.lock().error.is_some() { READ_INTERVAL } else { Duration::MAX };
+            let pause_max = if self.known.lock().error.is_some() { READ_INTERVAL } else { PAUSE_MAX };
             sleep((began_at.elapsed() * PAUSE_FACTOR).min(pause_max)).await;
         }
     }
@@ -339,6 +383,8 @@ impl Shares {
         }
         known.error = result.err().map(Arc::new);
         known.is_missing = is_missing;
+        // Another check reports the error. This one has not hung.
+        self.observations.renew(Check::ShareOptions);
     }
 
     /// Runs `read` on a thread outside the async runtime, so that the sidecar can exit and restart without
@@ -358,6 +404,7 @@ impl Shares {
         let used = self.known.lock().used.clone();
         let troubled: Vec<_> = used.iter().filter_map(|share| with_problems(&config, share)).collect();
         let mut known = self.known.lock();
+        known.spellings = spellings_in(&config.printed);
         known.config = config;
         known.read_at = Some(began_at);
         known.troubled.extend(troubled);
@@ -370,7 +417,9 @@ impl Shares {
     fn report(&self, known: &Known) {
         let used = known.troubled.values().filter_map(|share| known.config.section_of(share));
         let is_wanted = |section: &&ShareSection| !section.problems.is_empty() && self.is_offered(section);
-        let unprotected = known.config.shares.iter().chain(used).filter(is_wanted).map(|section| {
+        let sections = known.config.shares.iter().chain(used).filter(is_wanted);
+        let sections = BTreeMap::from_iter(sections.map(|section| (&section.name, section)));
+        let findings = sections.into_values().flat_map(|section| {
             let problems = section.problems.iter().map(|problem| match problem {
                 Problem::WrongOption { .. } | Problem::NoOplocks { .. } | Problem::ChangingPath { .. } => {
                     format!(
@@ -382,10 +431,18 @@ impl Shares {
                 ),
                 Problem::UnknownDurability { .. } => format!("{problem}; until then it counts as strict"),
             });
-            (section.name.clone(), problems.collect())
+            // A section such as `[homes]` has other names among its clients, so it concerns all shares.
+            let scope = Some(&section.name).filter(|name| name.as_str() != HOMES);
+            problems.map(move |problem| Topic::ShareOptions.in_shares(scope, problem))
         });
-        self.problems.set_share_problems(unprotected.collect());
+        self.observations.set(Check::ShareOptions, Vec::from_iter(findings));
     }
+}
+
+/// The names of the sections in the output of `testparm`, unless they are in ASCII.
+fn spellings_in(printed: &str) -> BTreeMap<ShareName, String> {
+    let names = printed.lines().filter_map(|line| line.strip_prefix('[')?.strip_suffix(']'));
+    names.filter(|name| !name.is_ascii()).map(|name| (ShareName::new(name), name.to_owned())).collect()
 }
 
 /// Returns the names of a share's section and of the share itself, but only if the section has problems.
@@ -415,7 +472,7 @@ mod tests {
             smb_conf: dir.path().to_owned(),
             unprotected: [ShareName::new("IPC$"), ShareName::new("scratch")].into(),
             dfs: None,
-            problems: Arc::default(),
+            observations: Arc::default(),
             saved: SavedOptions::default(),
             known: Mutex::new(Known { read_at: Some(Instant::now()), ..known }),
             read_soon: Notify::new(),

@@ -165,7 +165,7 @@ impl Incarnation {
             Request::AwaitWrites { file } => self.await_writes(file_of(file), connection).await?,
             Request::NotGranted { tree_id } => self.gate.note_not_granted(&connect(tree_id)),
             Request::Answered { tree_id, has_failed } => self.gate.note_answer(&connect(tree_id), has_failed),
-            Request::LoggingOn => self.context.checks.note_request(support::checks::Probe::Logon),
+            Request::LoggingOn => self.context.demands.note_request(health::probe::Probe::Logon),
             Request::Break { .. } => return Err(Refused::Message),
             // These requests reach this function only if their database record is unrelated to any open, so
             // there is nothing to replicate.

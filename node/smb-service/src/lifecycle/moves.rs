@@ -163,7 +163,7 @@ impl Mover {
         if !clients.is_empty() {
             let read = with_databases(smbd, &context.replica, key_filter, LocalDatabases::non_durable_opens);
             let others = read.await.and_then(Result::ok).ok_or("it cannot list the open files")?;
-            opens += context.degraded.in_use_len();
+            opens += context.unprotected_opens.in_use_len();
             opens += others.iter().filter(|open| open.is_of_any(&clients)).count();
         }
         if opens == 0 { Ok(()) } else { Err(Job::FILES_ARE_OPEN.to_owned()) }

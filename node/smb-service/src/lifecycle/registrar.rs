@@ -16,12 +16,12 @@ use std::time::Duration;
 use cluster::proposer::Proposer;
 use cluster::service_lease::LeaseInstant;
 use futures::{StreamExt, stream};
+use health::{Check, Topic};
 use parking_lot::Mutex as SyncMutex;
 use proto::pb::ops::v1::Finding;
 use shim_protocol::NodeSlot;
 use statedb::{Instance, NodeId, NodeState, Owner};
 use support::error_chain::chain;
-use support::health_warning::Topic;
 use support::mounts::MountTable;
 use support::{os, tasks};
 use tokio::sync::{Mutex, watch};
@@ -316,7 +316,7 @@ impl Registrar {
     fn check_open_databases(&self, hello: &Hello) {
         let topology = &*self.smbd.topology;
         if let Some(database) = admission::wrongly_clustered_database(hello.main_process, topology) {
-            self.context.problems.report(format!(
+            self.context.observations.note_smbd_problem(&format!(
                 "smbd was ended, because it was started with other clustering options and had {} open: \
                  restart Samba",
                 database.display()
@@ -362,7 +362,7 @@ impl Registrar {
             let text = format!("it protects no handle, and serves only while no other node does: {error}");
             Topic::RunningSamba.finding(format!("{text}; {VERSION_ADVICE}"))
         };
-        self.context.survey.set(Topic::RunningSamba, release.as_ref().err().map(problem).into());
+        self.context.observations.set(Check::RunningSamba, release.as_ref().err().map(problem));
         let layout = release.ok().map(|release| release.layout);
         if self.smbd.set_records(layout.map_or(Records::Unknown, Records::Known))
             && let Some(layout) = layout
@@ -408,7 +408,7 @@ impl Registrar {
         };
         self.phase.send_replace(current.clone().map_or(Phase::Unregistered, Phase::Registered));
         if current.is_some() {
-            self.context.problems.clear();
+            self.context.observations.retract(Check::Smbd, |_| true);
         }
         current
     }
@@ -446,7 +446,7 @@ impl Registrar {
     ) -> Option<Arc<Incarnation>> {
         let instance = Instance(hello.instance);
         let main_process = hello.main_process;
-        self.context.survey.set(Topic::Library, without_hooks(&hello.unbound_hooks).into());
+        self.context.observations.set(Check::Library, without_hooks(&hello.unbound_hooks));
         if !reattaches {
             let config = self.smbd.shares.config();
             self.last_service.report_gap(&self.context.replica, &self.mounts, &config.shares).await;
@@ -532,10 +532,12 @@ impl Registrar {
         // thousands of opens, and other tasks need this thread.
         let smbd = Arc::clone(&self.smbd);
         let key_filter = Arc::clone(&self.key_filter);
-        let degraded = Arc::clone(&self.context.degraded);
+        let unprotected_opens = Arc::clone(&self.context.unprotected_opens);
         let opens = Arc::new(
-            os::run_blocking(move || LocalOpens::new(proposer, replica, smbd, key_filter, degraded, own))
-                .await,
+            os::run_blocking(move || {
+                LocalOpens::new(proposer, replica, smbd, key_filter, unprotected_opens, own)
+            })
+            .await,
         );
         let persistent = crate::opens::persistent::start(Arc::clone(&opens), hello.main_process, listed);
         let reconciled = self.reconciled.clone();
@@ -677,7 +679,7 @@ impl Registrar {
         // version decides whether this node could take over handles.
         if matches!(&*self.phase.borrow(), Phase::Registered(current) if current.owner() == incarnation.owner())
         {
-            self.context.survey.set(Topic::RunningSamba, None.into());
+            self.context.observations.set(Check::RunningSamba, None);
         }
         self.remember_ended(incarnation.instance);
         self.context.lease.end(incarnation.owner());

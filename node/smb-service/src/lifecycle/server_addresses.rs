@@ -6,6 +6,7 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use health::Check;
 use support::os;
 use support::tcp_table::{TcpTable, sockets_of};
 use tokio::time::{sleep, timeout};
@@ -15,7 +16,7 @@ use super::registrar::Registrar;
 use crate::context::server_addresses::Examined;
 
 /// How often the task looks for clients that have left, and for those that an earlier sidecar has admitted.
-const INTERVAL: Duration = Duration::from_secs(2);
+const INTERVAL: Duration = Check::ClientAddresses.interval();
 
 /// After an examination, the task pauses for this many times as long. In a failover, thousands of clients
 /// arrive at once, and need the processor.
@@ -29,6 +30,7 @@ pub(crate) async fn run(registrar: Arc<Registrar>) {
     let known = &registrar.context.server_addresses;
     let mut search = known.own.clone().map(Search::new);
     loop {
+        registrar.context.observations.renew(Check::ClientAddresses);
         let _ = timeout(INTERVAL, known.entries.notified()).await;
         let began_at = Instant::now();
         let running = registrar.running();

@@ -4,15 +4,13 @@
 //! the self-fence, two nodes would otherwise damage the same files, so this waits for no `Remedy`.
 
 use std::sync::Arc;
-use std::time::Duration;
 
+use health::{Check, Topic};
 use proto::pb::ops::v1::Finding;
 use rustix::process::Signal;
 use statedb::ShareName;
-use support::health_warning::Topic;
 use support::mounts::Mounts;
 use support::os;
-use support::survey::Found;
 use tokio::time::sleep;
 use tracing::warn;
 
@@ -20,15 +18,14 @@ use super::drain::all_exit;
 use super::incarnation::Incarnation;
 use super::registrar::Registrar;
 
-const INTERVAL: Duration = Duration::from_secs(2);
-
 /// Examines the shares of each incarnation, and publishes the findings. Never returns.
 pub(crate) async fn run(registrar: Arc<Registrar>) {
     loop {
-        if let Some(smbd) = registrar.running() {
-            smbd.ended().run_until_cancelled(examine(&smbd)).await;
+        match registrar.running() {
+            Some(smbd) => _ = smbd.ended().run_until_cancelled(examine(&smbd)).await,
+            None => registrar.context.observations.renew(Check::UnsafeShares),
         }
-        sleep(INTERVAL).await;
+        sleep(Check::UnsafeShares.interval()).await;
     }
 }
 
@@ -44,8 +41,7 @@ async fn examine(smbd: &Incarnation) {
     let is_offered = |share: &ShareName| config.section_of(share).is_some_and(|it| shares.is_offered(it));
     let mut findings = smbd.gate.marks.findings(is_offered);
     findings.extend(about_coherence(smbd, &mounts));
-    // The survey keeps one result for each topic, and another probe has `Setup`.
-    smbd.context.survey.set(Topic::Advice, Found { findings, ..Found::default() });
+    smbd.context.observations.set(Check::UnsafeShares, findings);
     for share in smbd.gate.wrongly_entered(&mounts).await {
         disconnect(smbd, &share).await;
     }

@@ -58,7 +58,7 @@ use crate::installation::topology::MinorChange;
 use crate::process::connection::{ConnectionError, SmbdConnection};
 use crate::process::file_state::{self, file_of, open_of};
 use crate::process::refused::Refused;
-use crate::reporting::degraded::Unprotected;
+use crate::reporting::unprotected_opens::Unprotected;
 
 /// The maximum number of attempts to build the image of a new open. The first attempt fetches the share
 /// modes, the second fetches the lease, and the third completes the image.
@@ -336,7 +336,7 @@ impl Capture {
         // A reclaim has two steps: the claim and the grant. If the cluster has closed the open between them,
         // the reclaim normally fails. Let it succeed if the cluster closed the open only because a change
         // could not be replicated.
-        let is_degraded = intent == Intent::Grant && self.opens.degraded.in_use_from(id, 1) == [id];
+        let is_degraded = intent == Intent::Grant && self.opens.unprotected_opens.in_use_from(id, 1) == [id];
         match (decide(intent, standing, share.is_some() && !is_degraded, is_connected), local, share) {
             (Action::Protect, _, Some(share)) => {
                 drop(in_order);
@@ -345,7 +345,7 @@ impl Capture {
                     // If the shim deferred the request, the client already has a handle that it believes is
                     // durable. Count that open as unprotected.
                     if self.opens.stored_open(id, connection).await?.is_some_and(|stored| stored.durable) {
-                        self.opens.degraded.found(vec![id]);
+                        self.opens.unprotected_opens.found(vec![id]);
                     }
                 }
                 return reply;
@@ -469,7 +469,7 @@ impl Capture {
         };
         let Some(reason) = refused.cannot_protect() else { return Err(refused) };
         self.opens
-            .degraded
+            .unprotected_opens
             .not_durable(Unprotected { open: id, reason, subject }, &chain(&refused).to_string());
         Ok(Reply::NotDurable)
     }
@@ -498,7 +498,7 @@ impl Capture {
         // The open is now protected, so remove it from the count of unprotected opens. It may be in that
         // count after a restart of the sidecar, if the sidecar found the open's record before the shim asked
         // to replicate the open.
-        self.opens.degraded.ended(&[description.durable_file_id]);
+        self.opens.unprotected_opens.ended(&[description.durable_file_id]);
         self.opens.index().insert(LocalOpen::committed(description, Some(process)));
         Ok(())
     }

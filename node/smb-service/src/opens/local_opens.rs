@@ -40,7 +40,7 @@ use crate::installation::topology::UpdateCondition;
 use crate::key_filter::KeyFilter;
 use crate::process::connection::SmbdConnection;
 use crate::process::refused::Refused;
-use crate::reporting::degraded::{Degraded, Unprotected};
+use crate::reporting::unprotected_opens::{Unprotected, UnprotectedOpens};
 
 /// The size in bytes above which an update of several opens is split. A single open is never split, and may
 /// exceed it. Updates can be large because renaming a file or changing its write time affects all opens of
@@ -72,7 +72,7 @@ pub(crate) struct LocalOpens {
     pub(crate) replica: Replica,
     pub(crate) smbd: Arc<SmbdSetup>,
     pub(crate) key_filter: Arc<KeyFilter>,
-    pub(crate) degraded: Arc<Degraded>,
+    pub(crate) unprotected_opens: Arc<UnprotectedOpens>,
     index: SyncMutex<OpenIndex>,
     file_locks: FileLocks,
     pub(super) group_commit: GroupCommit,
@@ -91,7 +91,7 @@ impl LocalOpens {
         replica: Replica,
         smbd: Arc<SmbdSetup>,
         key_filter: Arc<KeyFilter>,
-        degraded: Arc<Degraded>,
+        unprotected_opens: Arc<UnprotectedOpens>,
         opens: Vec<Open>,
     ) -> Self {
         let mut index = OpenIndex::default();
@@ -112,7 +112,7 @@ impl LocalOpens {
             replica,
             smbd,
             key_filter,
-            degraded,
+            unprotected_opens,
             index,
             file_locks,
             group_commit,
@@ -353,7 +353,7 @@ impl LocalOpens {
             self.replica.applied_through(log_id.index).await;
             self.index().remove(open);
             if outcome == Outcome::Closed {
-                self.degraded.lost_protection(&Unprotected { open, reason, subject }, &cause);
+                self.unprotected_opens.lost_protection(&Unprotected { open, reason, subject }, &cause);
             }
         }
         Ok(())

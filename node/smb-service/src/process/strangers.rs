@@ -10,17 +10,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
+use health::{Check, Found, Observations, Topic};
 use samba::config::ShareSection;
 use samba::running;
 use samba::strangers::{Lineage, Search, Stranger};
-use support::health_warning::HealthWarning;
-use support::os;
+use tokio_util::sync::CancellationToken;
 
 use crate::config::SambaConfig;
 use crate::installation::shares::Shares;
-
-/// The pause between two searches for other `smbd`s on this machine.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the results of a search for other `smbd`s (*strangers*) are cached.
 const REMEMBERED_FOR: Duration = Duration::from_secs(10);
@@ -36,16 +33,16 @@ const STRANGERS_MAX: usize = 8;
 /// Where Debian's Samba has its configuration.
 const DEFAULT_SMB_CONF: &str = "/etc/samba/smb.conf";
 
-/// Periodically searches for other `smbd`s that serve protected files, and stores a warning about each in
-/// `found`. Never returns.
+/// Starts the periodic search for other `smbd`s that serve protected files.
 ///
 /// An `smbd` that uses this sidecar's run directory but has not loaded the shim counts as this node's own.
-/// Its process id is stored in `own`, and no warning is added.
-pub(crate) async fn watch(
+/// Its process id is stored in `own`, and it causes no finding.
+pub(crate) fn start(
     config: SambaConfig,
     shares: Arc<Shares>,
-    found: Arc<HealthWarning>,
     own: Arc<AtomicU32>,
+    observations: &Arc<Observations>,
+    stop: &CancellationToken,
 ) {
     let mut watch = Watch {
         config,
@@ -55,13 +52,7 @@ pub(crate) async fn watch(
         directories: BTreeMap::new(),
         since: Instant::now(),
     };
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        // Search on a separate thread, because the storage may hang.
-        let sentences;
-        (sentences, watch) = os::run_detached(move || (watch.look(), watch)).await;
-        found.set(sentences);
-    }
+    observations.repeat(Check::OtherSmbd, stop, move || Found::texts(Topic::OtherSmbd, watch.look()));
 }
 
 struct Watch {

@@ -99,7 +99,7 @@ pub(crate) struct Watch<F> {
 
 impl<F: Fn(u32) -> bool> Watch<F> {
     /// Checks for an unprotected `smbd` periodically, and never returns.
-    pub(crate) async fn run(self, Context { replica, problems, .. }: Context) {
+    pub(crate) async fn run(self, Context { replica, observations, .. }: Context) {
         let mut before: Option<RunningSmbd> = None;
         let mut asked_to_end = false;
         loop {
@@ -115,7 +115,7 @@ impl<F: Fn(u32) -> bool> Watch<F> {
             }
             let Some(smbd) = found else { continue };
             let Some(flaw) = Flaw::of(&smbd, &self.run_dir) else {
-                problems.report(format!(
+                observations.note_smbd_problem(&format!(
                     "smbd does not reach holdfast in {}, and refuses its clients: restart holdfast, and then smbd; see what libholdfast_tdb.so says in syslog",
                     self.run_dir.display()
                 ));
@@ -129,7 +129,7 @@ impl<F: Fn(u32) -> bool> Watch<F> {
                 true if !self.may_end => "another node may serve the same files at the same time",
                 true => "it is ended, because another node may serve the same files at the same time",
             };
-            problems.report(format!("{flaw}; {consequence}: {}", flaw.advice()));
+            observations.note_smbd_problem(&format!("{flaw}; {consequence}: {}", flaw.advice()));
             if flaw.lets_clients_in() && should_be_protected && self.may_end {
                 // The smbd gets SIGTERM first, and SIGKILL at the next check.
                 let signal = if asked_to_end { Signal::KILL } else { Signal::TERM };

@@ -2,39 +2,32 @@
 //! still valid. If the lease itself expires, all processes are killed, and `cluster::service_lease` reports
 //! the expiry instead.
 
-use std::time::{Duration, Instant};
+use std::sync::Arc;
 
-use parking_lot::Mutex;
+use health::{Check, Observations, Topic};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use tracing::error;
 
-/// How long the status keeps warning after a self-fence timer has killed an `smbd` process. This leaves an
-/// administrator time to follow up a user's complaint.
-const SHOWN_FOR: Duration = Duration::from_secs(30 * 60);
-
-/// Tracks the `smbd` processes killed by their self-fence timers, for the log, the metrics and the status.
-#[derive(Debug, Default)]
+/// Counts the `smbd` processes killed by their self-fence timers, for the log, the metrics and the status.
+#[derive(Debug)]
 pub struct TimerKills {
     count: Counter,
-    last_at: Mutex<Option<Instant>>,
+    observations: Arc<Observations>,
 }
 
 impl TimerKills {
-    pub(crate) fn note(&self, pid: u32) {
-        error!(pid, "the lease's timer has killed a process of smbd that was starved of CPU time or stopped");
-        *self.last_at.lock() = Some(Instant::now());
-        self.count.inc();
+    pub(crate) fn new(observations: Arc<Observations>) -> Self {
+        Self { count: Counter::default(), observations }
     }
 
-    /// Returns a message for the operator if a process was killed recently.
-    pub fn warning(&self) -> Option<String> {
-        self.last_at.lock().is_some_and(|at| at.elapsed() < SHOWN_FOR).then(|| {
-            format!(
-                "the lease's timer has killed {} of smbd's processes that were starved or stopped, which disconnects their clients: give smbd more CPU time and the capability SYS_NICE, see docs/operating/runbook.md",
-                self.count.get()
-            )
-        })
+    pub(crate) fn note(&self, pid: u32) {
+        error!(pid, "the lease's timer has killed a process of smbd that was starved of CPU time or stopped");
+        let count = self.count.inc() + 1;
+        let text = format!(
+            "the lease's timer has killed {count} of smbd's processes that were starved or stopped, which disconnects their clients: give smbd more CPU time and the capability SYS_NICE, see docs/operating/runbook.md"
+        );
+        self.observations.note_incident(Check::TimerKill, "", Topic::Starved.finding(text));
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use health::{Check, Observations, Topic};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
@@ -19,17 +20,15 @@ use tracing::warn;
 use crate::history::History;
 use crate::history::opens::Closed;
 
-/// How long the status keeps showing a cause of lost protection after its most recent occurrence.
-const SHOWN_FOR: Duration = Duration::from_secs(60);
-
 /// The minimum time between two log lines with the same reason. A client can create thousands of unprotected
 /// opens per second.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The opens that this node has not protected.
 #[derive(Debug)]
-pub struct Degraded {
+pub struct UnprotectedOpens {
     history: Arc<History>,
+    observations: Arc<Observations>,
     inner: Mutex<Inner>,
 }
 
@@ -45,7 +44,6 @@ struct Inner {
 #[derive(Debug, Default)]
 struct Tally {
     opens: u64,
-    last_at: Option<Instant>,
     logged_at: Option<Instant>,
 }
 
@@ -59,10 +57,10 @@ pub(crate) struct Unprotected {
     pub subject: Option<Subject>,
 }
 
-impl Degraded {
+impl UnprotectedOpens {
     /// Creates an empty tracker.
-    pub fn new(history: Arc<History>) -> Self {
-        Self { history, inner: Mutex::default() }
+    pub fn new(history: Arc<History>, observations: Arc<Observations>) -> Self {
+        Self { history, observations, inner: Mutex::default() }
     }
 
     /// Notes a new open that is granted without durability.
@@ -92,13 +90,22 @@ impl Degraded {
         let mut tallies = CloseReason::UNPROTECTED.iter().zip(&mut inner.by_reason);
         let Some((_, tally)) = tallies.find(|(of, _)| *of == reason) else { return };
         tally.opens += 1;
-        tally.last_at = Some(now);
-        if tally.logged_at.is_some_and(|at| now - at < LOG_INTERVAL) {
+        let total = tally.opens;
+        let is_logged = tally.logged_at.is_none_or(|at| now - at >= LOG_INTERVAL);
+        if is_logged {
+            tally.logged_at = Some(now);
+        }
+        drop(inner);
+        // A cause that affects only one user is a mere warning, so that a single user cannot block a drain.
+        let topic = match reason {
+            CloseReason::UserBudget | CloseReason::TooLarge => Topic::Budget,
+            _ => Topic::NotDurable,
+        };
+        let text = format!("opens are not protected ({reason}, {total} so far): {}", remedy(*reason));
+        self.observations.note_incident(Check::UnprotectedOpen, &reason.to_string(), topic.finding(text));
+        if !is_logged {
             return;
         }
-        tally.logged_at = Some(now);
-        let total = tally.opens;
-        drop(inner);
         let (user, share) = subject.as_ref().map(|of| (&*of.durable_owner.0, of.share.as_str())).unzip();
         warn!(durable_file_id = %open, %reason, user, share, cause, total, "{what}");
     }
@@ -119,35 +126,12 @@ impl Degraded {
         opens.iter().for_each(|open| _ = inner.in_use.remove(open));
     }
 
-    /// Returns one status message for each cause that has recently made opens lose their protection. Causes
-    /// that affect only one user are left out. Adds a further message if any unprotected opens are still in
-    /// use.
-    pub fn problems(&self) -> Vec<String> {
+    /// A message for the operator if any opens that have lost their protection are still in use.
+    pub fn about_those_in_use(&self) -> Option<String> {
         let opens = self.in_use_len();
-        let in_use = (opens > 0).then(|| {
+        (opens > 0).then(|| {
             format!("{opens} of its durable handles have lost their protection until they are opened again; `holdfast events` names recent ones")
-        });
-        self.recent(false).into_iter().chain(in_use).collect()
-    }
-
-    /// Returns one status message for each cause that has recently made opens lose their protection, if that
-    /// cause affects only one user. These messages count as warnings rather than problems, so that a single
-    /// user cannot block a drain.
-    pub fn warnings(&self) -> Vec<String> {
-        self.recent(true)
-    }
-
-    fn recent(&self, of_one_user: bool) -> Vec<String> {
-        let inner = self.inner.lock();
-        let is_shown = |(reason, tally): &(CloseReason, &Tally)| {
-            matches!(reason, CloseReason::UserBudget | CloseReason::TooLarge) == of_one_user
-                && tally.last_at.is_some_and(|at| at.elapsed() < SHOWN_FOR)
-        };
-        let recent = CloseReason::UNPROTECTED.into_iter().zip(&inner.by_reason).filter(is_shown);
-        let sentence = |(reason, tally): (CloseReason, &Tally)| {
-            format!("opens are not protected ({reason}, {} so far): {}", tally.opens, remedy(reason))
-        };
-        recent.map(sentence).collect()
+        })
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {

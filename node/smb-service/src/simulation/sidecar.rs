@@ -75,12 +75,18 @@ impl Sidecar {
         });
         fs::create_dir_all(&dir).and_then(|()| shim_protocol::make_private_dir(&dir)).expect("a directory");
         let replica = Replica::of(&log);
-        let context =
-            Context::new(replica.clone(), Arc::clone(&lease), Arc::default(), dir.join("hooks"), &dir);
+        let context = Context::new(
+            replica.clone(),
+            Arc::clone(&lease),
+            Arc::default(),
+            Arc::default(),
+            dir.join("hooks"),
+            &dir,
+        );
         let context = Context { fences_storage: true, ..context };
         let config =
             serde_json::from_value(serde_json::json!({ "run_dir": dir, "smb_conf": "" })).expect("valid");
-        let shares = Arc::new(Shares::new(&config, smb_conf.clone(), Arc::clone(&context.problems)));
+        let shares = Arc::new(Shares::new(&config, smb_conf.clone(), Arc::clone(&context.observations)));
         let smbd = Arc::new(SmbdSetup::new(&config, shares, Box::leak(Box::new(Machine(node)))));
         let key_filter = Arc::new(service::open_page(&dir, &context).expect("a page"));
         replica.read(|state| key_filter.follow_deletions(state));
@@ -92,7 +98,8 @@ impl Sidecar {
         let (registrar, reconciler) = Registrar::new(context, smbd, key_filter, mounts);
         let registrar = Arc::new(registrar);
         let never = CancellationToken::new;
-        let list = Arc::new(ClusterAddresses::new(KnownAddresses::default(), true, replica.clone()));
+        let list =
+            Arc::new(ClusterAddresses::new(KnownAddresses::default(), true, replica.clone(), Arc::default()));
         let addresses = Arc::new(OwnAddresses::new(list, true, replica.clone(), lease));
         let fencer = Fencer {
             replica,

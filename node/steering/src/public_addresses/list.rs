@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use cluster::replica::Replica;
+use health::{Check, Found, Observations, Topic};
 use statedb::{AddressList, Command, State};
-use support::health_warning::HealthWarning;
 use support::os;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -80,21 +80,19 @@ pub struct ClusterAddresses {
     replica: Replica,
     has_samba: bool,
     known: watch::Sender<KnownAddresses>,
-    not_accepted: HealthWarning,
-    not_saved: HealthWarning,
+    pub(super) observations: Arc<Observations>,
 }
 
 impl ClusterAddresses {
     /// Uses the addresses in `known` until [`Self::accept`] finds a valid list in the replicated state.
     #[must_use]
-    pub fn new(known: KnownAddresses, has_samba: bool, replica: Replica) -> Self {
-        Self {
-            replica,
-            has_samba,
-            known: watch::Sender::new(known),
-            not_accepted: HealthWarning::default(),
-            not_saved: HealthWarning::default(),
-        }
+    pub fn new(
+        known: KnownAddresses,
+        has_samba: bool,
+        replica: Replica,
+        observations: Arc<Observations>,
+    ) -> Self {
+        Self { replica, has_samba, known: watch::Sender::new(known), observations }
     }
 
     /// The current addresses. This does not lock the replicated state, so it is safe to call while reading
@@ -125,9 +123,8 @@ impl ClusterAddresses {
         self.known.subscribe()
     }
 
-    /// Returns warnings if this node has rejected the cluster's address list, or has failed to save it.
-    pub fn warnings(&self) -> Vec<String> {
-        [self.not_accepted.get(), self.not_saved.get()].concat()
+    fn record(&self, check: Check, problem: Option<String>) {
+        self.observations.set(check, Found::texts(Topic::Addresses, problem));
     }
 
     /// Adopts the list in the replicated state, if there is one. If that list is invalid, keeps the last good
@@ -139,11 +136,12 @@ impl ClusterAddresses {
         } else {
             Err(anyhow!("it is not authenticated"))
         };
-        self.not_accepted.set(checked.as_ref().err().map(|error| {
+        let problem = checked.as_ref().err().map(|error| {
             format!(
                 "it ignores the cluster's list of public addresses ({error}), and keeps the previous one: to replace the list, run `holdfast addresses add` on a file server"
             )
-        }));
+        });
+        self.record(Check::AddressList, problem);
         let Ok(checked) = checked else { return false };
         if *self.known.borrow() != checked {
             let addresses = Vec::from_iter(checked.entries.iter().map(|entry| entry.address));
@@ -253,14 +251,15 @@ impl ClusterAddresses {
                 let dir = data_dir.to_owned();
                 let save = move || cluster::replace_file(&dir, FILE, &serde_json::to_vec(&*known.entries)?);
                 if let Err(error) = os::run_blocking(save).await {
-                    self.not_saved.set([format!(
+                    let problem = format!(
                         "it cannot save the public addresses in {} ({error}), so they may be missing during a restart: check that disk",
                         data_dir.display()
-                    )]);
+                    );
+                    self.record(Check::SavedAddresses, Some(problem));
                     sleep(RETRY_INTERVAL).await;
                     continue;
                 }
-                self.not_saved.set(None);
+                self.record(Check::SavedAddresses, None);
             }
             changes.changed().await.expect("`self` has the sender");
         }
@@ -281,7 +280,8 @@ impl ClusterAddresses {
         match self.proposal(revision, &known.entries) {
             Ok(list) => _ = self.replica.propose_until_answered(Command::SetAddressList(list)).await,
             Err(error) => {
-                self.not_accepted.set([format!("the cluster cannot adopt its public addresses: {error:#}")]);
+                let problem = format!("the cluster cannot adopt its public addresses: {error:#}");
+                self.record(Check::AddressList, Some(problem));
             }
         }
     }

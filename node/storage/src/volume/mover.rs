@@ -6,11 +6,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use health::{Check, Topic};
 use statedb::{
     ClusterVersion, Command, DrainCause, Node, NodeId, State, StorageState, VolumeChange, VolumeRole,
 };
-use support::health_warning::Topic;
-use support::survey::Found;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
@@ -24,7 +23,7 @@ use crate::{POLL_INTERVAL, Storage, report_failure};
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The pause after a check that has passed. It ends early if a replica is outdated, or the volume moves.
-const PASSED_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const PASSED_CHECK_INTERVAL: Duration = Check::Volumes.interval();
 
 /// The pause before a failed step is retried. Clients may be waiting.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -90,7 +89,7 @@ impl Storage {
             let finding = failure
                 .as_ref()
                 .map(|error| Topic::Volume.finding(format!("it cannot move the volume: {error:#}")));
-            self.context.survey.set(Topic::Volume, finding.into());
+            self.context.observations.set(Check::VolumeMove, finding);
             let pause = if failure.is_some() { RETRY_INTERVAL } else { CHECK_INTERVAL };
             *volumes.failure.lock() = failure;
             // The task also depends on the heartbeats and on the progress of a drain.
@@ -145,6 +144,7 @@ impl Storage {
 
     /// Checks whether a failover would work. This is apart from the mover, so that it never delays one.
     async fn check_volumes_repeatedly(&self, volumes: &Volumes) {
+        self.context.observations.expect(Check::Volumes, Instant::now().into_std());
         loop {
             // A check in the middle of a takeover would fail, and take processor time from it.
             drop(volumes.step.lock().await);
@@ -157,7 +157,7 @@ impl Storage {
             }
             let has_failed = findings.iter().any(|found| Topic::Fence.is_of(found));
             *volumes.proved_at.lock() = (!has_failed).then_some(began);
-            self.context.survey.set(Topic::WeakFence, Found { findings, ..Found::default() });
+            self.context.observations.set(Check::Volumes, findings);
             let pause = if has_failed { CHECK_INTERVAL } else { PASSED_CHECK_INTERVAL };
             _ = timeout(pause, volumes.replica.changed(&known, roles)).await;
         }

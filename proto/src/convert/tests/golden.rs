@@ -280,6 +280,7 @@ pub(super) fn commands() -> Named<Command> {
         ("node-down", node_down(None)),
         ("node-down-silent", node_down(Some(silence))),
         ("observe-placed", observe(ObservationKind::Placed { orphans: 3 })),
+        ("observe-expendable", observe(ObservationKind::Expendable { opens: 2 })),
         ("observe-never-durable", observe(ObservationKind::NeverDurable { opens: 3 })),
         ("observe-admitted", observe(ObservationKind::Admitted)),
         ("expire-opens", Command::ExpireOpens),
@@ -761,7 +762,7 @@ fn every_golden_file_decodes_to_its_sample() {
     check_message("AppliedMeta", "meta-unix-origin", &pb::AppliedMeta { unix_origin_ms, ..meta });
 }
 
-fn history_rows() -> [(&'static str, pb::history_record::Row); 10] {
+fn history_rows() -> [(&'static str, pb::history_record::Row); 11] {
     use crate::pb::{events::v1 as events, ops::v1 as ops, smb::v1 as smb};
     use pb::history_record::Row;
     let position = pb::HistoryPosition {
@@ -821,6 +822,7 @@ fn history_rows() -> [(&'static str, pb::history_record::Row); 10] {
             "failover-never-durable",
             Row::Failover(ops::Failover { never_durable: 3, held: Some(4), ..failover.clone() }),
         ),
+        ("failover-expendable", Row::Failover(ops::Failover { expendable: 2, ..failover.clone() })),
         ("failover-of-share", Row::Failover(moved)),
         ("failover", Row::Failover(failover)),
         ("waiting", Row::Waiting(pb::WaitingOpens { failovers: [(1, 7)].into(), claimed: Vec::new() })),

@@ -15,10 +15,12 @@ use crate::real_storage::Logged;
 /// rehearsal (a dry run of a takeover) has to fail twice, and expensive rehearsals can be up to 30 s apart.
 const NOTICED_WITHIN: Duration = Duration::from_secs(40);
 
-/// This duration has two uses. After a harmless change, the status must stay green for this long. After a
-/// damage that turns the status red, the test tries a failover for this long, to confirm that the failover
-/// really fails.
+/// After a harmless change, the status must stay green for this long.
 const WATCHED_FOR: Duration = Duration::from_secs(12);
+
+/// A failover works if it ends within this time after the fence. The limit must not depend on the prediction,
+/// or a slow failover would confirm either.
+const WORKS_WITHIN: Duration = Duration::from_secs(20);
 
 /// Three machines with the distribution's `smb.conf`, and with a second network for the clients.
 pub(crate) struct Site {
@@ -192,7 +194,7 @@ async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4
     if cluster.ctdbd(0).is_some() { cluster.kill_smbd(0) } else { cluster.kill(0) }.unwrap();
     site.machines[0].sh("ip link set eth1 down");
     cluster.wait_until("the death", 2, |status| !status.nodes[0].up).await.unwrap();
-    // No failover can work before the storage fence, which on CephFS comes later than `WATCHED_FOR`. A damage
+    // No failover can work before the storage fence, which on CephFS comes later than `WORKS_WITHIN`. A damage
     // may prevent the fence.
     let is_for_fence = |wait: &Wait| matches!(wait.awaited(), Awaited::Release | Awaited::Fence);
     let is_fenced = |status: &StatusResponse| status.has_quorum && !status.waits.iter().any(is_for_fence);
@@ -205,8 +207,7 @@ async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4
         reclaim(&share, &client.open).await.ok()?.write(1 << 20, b"more").await.ok()?;
         share.create(CreateRequest::durable_v2_with_lease("new")).await.ok().filter(|open| open.is_durable())
     };
-    let within = if status.is_protected { NOTICED_WITHIN } else { WATCHED_FOR };
-    let works = matches!(timeout(within, failover).await, Ok(Some(_))) && !flags.contains("strict");
+    let works = matches!(timeout(WORKS_WITHIN, failover).await, Ok(Some(_))) && !flags.contains("strict");
     let is_right = match flags.contains("untried") {
         true => works && status.condition() == Condition::Unverified && is_named(&status),
         false => status.is_protected == works && (works || (named != "-" && is_named(&status))),

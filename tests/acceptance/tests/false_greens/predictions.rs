@@ -136,3 +136,71 @@ fn a_newcomer_whose_share_has_lost_its_storage_gets_another_node_at_once() {
         assert!(site.machines[1].has_address(site.addresses[1]));
     });
 }
+
+/// The controls are a file in another folder, and one behind a symbolic link.
+#[test(EverySamba, Long)]
+async fn a_handle_whose_folder_was_renamed_is_predicted_as_it_fares() {
+    let mut cluster = Cluster::start(pair()).await.unwrap();
+    let root = cluster.site().share_dir();
+    for folder in ["stays", "by-client", "by-client/below", "by-program"] {
+        make_dir(&root.join(folder));
+    }
+    std::os::unix::fs::symlink("stays", root.join("link")).unwrap();
+    let (client, _session, share) = new_client(&cluster, 0).await;
+    let mut opens = Vec::new();
+    for path in [r"stays\file", r"link\linked", r"by-client\below\file", r"by-program\file"] {
+        opens.push(open_durable(&share, path).await);
+    }
+    opens.push(share.create(CreateRequest::durable_v2_with_batch(r"by-client\batch")).await.unwrap());
+    let surviving = |status: &StatusResponse| status.open_files.unwrap_or_default().would_survive;
+    cluster.wait_until("the control", 2, |status| surviving(status) == 5).await.unwrap();
+
+    let (_colleague, _other_session, other_share) = new_client(&cluster, 0).await;
+    let folder = CreateRequest { options: CreateOptions::DIRECTORY_FILE, ..CreateRequest::new("by-client") };
+    let folder = other_share.create(folder).await.unwrap();
+    folder.rename("renamed", false).await.unwrap();
+    folder.close().await.unwrap();
+    fs::rename(root.join("by-program"), root.join("stays/by-program")).unwrap();
+    _ = timeout(
+        Duration::from_secs(10),
+        cluster.wait_until("the renames", 1, |status| surviving(status) <= 3),
+    )
+    .await;
+    let listed = cluster.predicted_opens(1).await.unwrap();
+
+    cluster.kill(0).unwrap();
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    let mut fates = Vec::new();
+    for open in &opens {
+        let is_it = |known: &statedb::Open| known.description.durable_file_id.0 == open.file_id().persistent;
+        let (_, prediction) = listed.iter().find(|(known, _)| is_it(known)).unwrap();
+        fates.push((
+            open.path(),
+            prediction.survival() == Survival::Survives,
+            reclaim(&share, open).await.is_ok(),
+        ));
+    }
+    assert!(fates.iter().all(|(_, is_safe, is_back)| is_safe == is_back), "{fates:?}");
+    assert!(fates[0].2 && !fates[2].2, "{fates:?}");
+}
+
+/// The stale shares come first in the alphabet, and have the same error as the one that is in use.
+#[test(Samba, Long)]
+async fn a_failing_share_with_clients_is_named_before_stale_ones() {
+    let mut cluster = Cluster::start(with_share_apart("team")).await.unwrap();
+    let stale = String::from_iter((0..8).map(|number| format!("[old{number}]\npath = /missing\n")));
+    for node in cluster.file_servers() {
+        cluster.smbd(node).configure(&stale).unwrap();
+    }
+    let client = Client::new(cluster.credentials());
+    let share = connect_to_share(&cluster, &client, 0, "team").await.unwrap();
+    let _open = open_durable(&share, "file").await;
+    cluster.wait_for_warning(2, "old0, old1, old2, old3 and 4 more").await.unwrap();
+
+    let dir = cluster.site().dir_of_share_apart("team");
+    fs::rename(&dir, dir.with_extension("gone")).unwrap();
+    let is_first = |status: &StatusResponse| {
+        status.warnings.first().is_some_and(|text| text.contains("clients cannot enter share team:"))
+    };
+    cluster.wait_until("the share in use", 2, is_first).await.unwrap();
+}

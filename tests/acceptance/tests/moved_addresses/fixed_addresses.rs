@@ -130,6 +130,35 @@ fn a_failover_is_unverified_while_keepalived_runs_on_one_server_only() {
     });
 }
 
+/// The address that moves is the lowest at which `smbd` listens. The control is the loss of the fixed one.
+#[test(Samba, Networks, Long)]
+fn a_standby_that_binds_the_address_of_keepalived_is_healthy() {
+    on_machines(3, async |machines| {
+        let [moving, fixed] = [5, 6].map(|host| IpAddr::from([10, 0, 0, host]));
+        let _managers = [0, 1].map(|node| keepalived(&machines[node], moving));
+        for machine in machines {
+            machine.sh("echo 1 >/proc/sys/net/ipv4/ip_nonlocal_bind");
+        }
+        machines[0].add_address([10, 0, 0, 7].into());
+        machines[1].add_address(fixed);
+        machines[0].add_address(moving);
+        let mut options = without_addresses(machines);
+        let interfaces = format!("{moving}/24 10.0.0.0/24 192.0.2.0/24 127.0.0.1/8");
+        options.smbd.global_options = vec![("interfaces".to_owned(), interfaces)];
+        let mut cluster = Cluster::start(options).await.unwrap();
+        cluster.wait_for_protection(2).await.unwrap();
+
+        machines[0].remove_address(moving);
+        machines[1].add_address(moving);
+        wait::let_pass("a rehearsal, and its remedy", Duration::from_secs(6)).await;
+        let status = cluster.wait_for_protection(2).await.unwrap();
+        assert!(status.nodes.iter().all(|node| !node.is_unhealthy), "{status:?}");
+
+        machines[1].remove_address(fixed);
+        cluster.wait_for_warning(2, "it has lost its").await.unwrap();
+    });
+}
+
 /// Nothing is known to move at first, so the client may have come through a load balancer.
 #[test(Samba, Networks, Long)]
 fn a_handle_at_the_standby_is_not_protected_if_another_program_moves_the_addresses() {

@@ -402,7 +402,7 @@ async fn a_restarted_sidecar_knows_the_tree_connects_in_a_ctdb_cluster() {
 async fn smb1_is_served_only_in_unprotected_shares() {
     let mut options = ClusterOptions { unprotected_shares: vec!["old".to_owned()], ..pair() };
     options.smbd.global_options.push(("server min protocol".to_owned(), "NT1".to_owned()));
-    let cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = Cluster::start(options).await.unwrap();
     let lists = |share: &str, protocol: &str| {
         let address = cluster.smb_address(0);
         let login = cluster.credentials();
@@ -412,4 +412,6 @@ async fn smb1_is_served_only_in_unprotected_shares() {
         smbclient.arg("--option=client min protocol=NT1").output().unwrap().status.success()
     };
     assert_eq!([lists("old", "NT1"), lists(SHARE, "SMB3"), lists(SHARE, "NT1")], [true, true, false]);
+    assert!(lists(SHARE, "SMB3"), "this client must not clear the warning");
+    cluster.wait_for_warning(0, "it has refused the SMB1 client").await.unwrap();
 }

@@ -77,6 +77,7 @@ fn a_failover_needs_no_new_connection_and_the_status_names_a_closed_firewall() {
         }
         let status = cluster.wait_for_warning(1, "cannot make a new connection to node 3").await.unwrap();
         assert!(!status.is_protected);
+        assert_eq!(status.condition(), proto::pb::ops::v1::Condition::Unverified, "{}", status.summary);
 
         cluster.kill(0).unwrap();
 

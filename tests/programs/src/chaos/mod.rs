@@ -900,7 +900,7 @@ impl Chaos {
         }
         for node in 0..self.cluster.len() {
             let log = self.cluster.sidecar_log(node);
-            log.lines().filter(|line| line.contains("support::survey")).for_each(|line| self.say(line));
+            log.lines().filter(|line| line.contains("health::observations")).for_each(|line| self.say(line));
             // The only injected faults that can make a node unhealthy are faults of a cluster file system. In
             // a run on local storage, any report of an unhealthy node is therefore a false alarm.
             for line in log

@@ -11,8 +11,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use health::{Evidence, Verdict};
-use proto::pb::ops::v1::{NodeReport, NodeStatus};
+use health::probe::Demands;
+use health::{Evidence, Observations, Verdict};
+use proto::pb::ops::v1::NodeReport;
 use rand::RngExt;
 use rand::seq::IteratorRandom;
 use statedb::{NodeId, NodeState, Owner};
@@ -250,12 +251,12 @@ impl World {
         let status = |(id, node): (&u64, &Node)| {
             let is_reachable = peers.iter().all(|peer| peer.node.0 != *id || peer.is_reachable);
             let state = self.read_raft(asked, |raft| raft.read(|state| Some(state.node(NodeId(*id))?.state)));
-            NodeStatus {
+            health::Node {
                 node_id: *id,
                 up: state.flatten() == Some(NodeState::Up),
                 is_reachable,
                 report: self.read_raft(node, report).filter(|_| is_reachable),
-                ..NodeStatus::default()
+                ..health::Node::default()
             }
         };
         let nodes: Vec<_> = self.nodes.iter().map(status).collect();
@@ -269,11 +270,11 @@ impl World {
 
 /// The part of a node's report that does not concern Samba.
 fn report(raft: &RaftNode) -> NodeReport {
+    let observations = Observations::default();
+    raft.health.observe(&observations);
     NodeReport {
         applied_index: raft.applied().borrow().map(|applied| applied.index),
-        findings: raft.health.findings(),
-        proofs: raft.health.proofs(),
         is_learner: raft.membership().is_learner(),
-        ..NodeReport::default()
+        ..observations.report(std::time::Instant::now(), &Demands::default(), None)
     }
 }

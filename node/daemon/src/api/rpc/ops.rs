@@ -15,6 +15,7 @@ use cluster::raft::{ProposeError, REPORT_ON_OPENS_TIMEOUT, RaftNode};
 use cluster::settings::Values;
 use health::drain::{Checks, Losses};
 use health::prediction::is_lost_in_drain;
+use health::{Judged, Topic};
 use proto::pb::events::v1 as events;
 use proto::pb::ops::v1 as pb;
 use proto::pb::ops::v1::change_nodes_request::Change;
@@ -26,7 +27,6 @@ use statedb::{
 };
 use steering::public_addresses;
 use support::config::is_loopback;
-use support::health_warning::Topic;
 use support::os::{self, unix_ms};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -34,7 +34,7 @@ use tonic::{Request, Response, Status};
 
 use super::REQUEST_LEN_MAX;
 use super::listing::{Listings, Predictor, READ_TIMEOUT, without_image};
-use crate::api::parts::Parts;
+use crate::parts::Parts;
 
 /// The maximum number of events, and likewise of reclaim attempts, that are returned to
 /// `holdfast handles explain`. Without a limit, any SMB client could inflate the response by repeatedly
@@ -121,7 +121,7 @@ impl OpsService {
     }
 
     /// A note on the nodes that still need the upgrade. Returns `None` if no upgrade is in progress.
-    fn upgrade_in_progress(&self, nodes: &[pb::NodeStatus]) -> Option<String> {
+    fn upgrade_in_progress(&self, nodes: &[Judged]) -> Option<String> {
         let report = |id: NodeId| nodes.iter().find(|node| node.node_id == id.0)?.report.as_ref();
         let nodes =
             self.raft.settings_changes.nodes_to_upgrade().into_iter().map(|node| match report(node) {
@@ -184,8 +184,7 @@ impl OpsService {
     /// Whether a node has clients, or may get some.
     fn may_have_clients(&self, id: u64) -> bool {
         let has_shares = self.raft.read(|state| state.shares().any(|(_, serving)| serving.node.0 == id));
-        let is_in_use =
-            |node: &pb::NodeStatus| node.up && (node.drain.is_none() || node.opens > 0 || has_shares);
+        let is_in_use = |node: &Judged| node.up && (node.drain.is_none() || node.opens > 0 || has_shares);
         self.parts.verdict().nodes.iter().any(|node| node.node_id == id && is_in_use(node))
     }
 
@@ -257,7 +256,7 @@ impl Ops for OpsService {
             quorum_age_ms,
             opens: state.opens_len() as u64,
             disconnected_opens: state.disconnected_len() as u64,
-            nodes: verdict.nodes,
+            nodes: verdict.nodes.into_iter().map(Into::into).collect(),
             shares: verdict.shares,
             open_files: Some(verdict.open_files),
             waits: verdict.waits,
@@ -507,6 +506,22 @@ impl Ops for OpsService {
         Ok(audited(pb::ForceVolumeResponse {}, "forced=true".to_owned()))
     }
 
+    async fn record_drill(
+        &self,
+        request: Request<pb::RecordDrillRequest>,
+    ) -> RpcResult<pb::RecordDrillResponse> {
+        let pb::RecordDrillRequest { failover, expendable } = request.into_inner();
+        if self.raft.timeouts().version() < statedb::ClusterVersion::V7 {
+            return Err(Status::failed_precondition("not all nodes have been upgraded yet"));
+        }
+        if !self.raft.applied.history().failovers().any(|known| known.id == failover) {
+            return Err(Status::not_found(format!("the history has no failover {failover}")));
+        }
+        let kind = statedb::ObservationKind::Expendable { opens: expendable };
+        self.commit(Command::Observe(statedb::Observation { failover, node: self.raft.id(), kind })).await?;
+        Ok(audited(pb::RecordDrillResponse {}, format!("failover={failover} expendable={expendable}")))
+    }
+
     async fn addresses(&self, _: Request<pb::AddressesRequest>) -> RpcResult<pb::AddressesResponse> {
         Ok(Response::new(self.listed_addresses()))
     }
@@ -557,8 +572,7 @@ impl Ops for OpsService {
         let owner = || self.raft.read(|state| state.address_owner(&address));
         let to =
             self.raft.read(|state| Some(statedb::Owner { node, incarnation: state.node(node)?.incarnation }));
-        let is_sound =
-            self.parts.verdict().nodes.iter().any(|status| status.node_id == node_id && status.can_take_over);
+        let is_sound = self.parts.verdict().node(node_id).is_some_and(|node| node.fitness.can_take_over);
         if to.is_some() && is_sound {
             self.commit(Command::MoveAddress { address: address.clone(), from: owner(), to }).await?;
         }

@@ -4,16 +4,15 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
+use health::{Check, Found, Kind, Topic};
 use proto::pb::ops::v1::{Facts, Finding};
 use samba::CommandError;
 use samba::config::{SambaConfig, ShareSection, without_comments};
 use samba::identity::Tools;
 use statedb::ShareName;
 use support::error_chain::chain;
-use support::health_warning::{Kind, Topic};
-use support::survey::Found;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
@@ -46,8 +45,6 @@ const INCLUDES: Kind = Kind {
     is_of_shares: false,
     ..RULES
 };
-
-const INTERVAL: Duration = Duration::from_secs(2);
 
 /// The rules in `smb.conf`, and in the local files to which it refers. Names of users appear only as
 /// checksums, because a voter receives these facts too.
@@ -123,7 +120,7 @@ pub(super) fn start(
     let (tools, smb_conf, shares) = (tools.clone(), smb_conf.to_owned(), Arc::clone(shares));
     let database = Path::new(&shares.config().global("state directory")).join("share_info.tdb");
     let mut last = None;
-    context.survey.start(Topic::Access, INTERVAL, stop, move || {
+    context.observations.repeat(Check::ShareAcls, stop, move || {
         let changed_at =
             || [&smb_conf, &database].map(|file| fs::metadata(file).and_then(|it| it.modified()).ok());
         // On a standby, the files may be on storage that another node has. `sharesec` would create them.

@@ -5,14 +5,13 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use chrono::DateTime;
+use health::probe::CheckResult;
+use health::{Found, Impact, Kind, Topic};
 use proto::pb::ops::v1::Finding;
 use samba::CommandError;
 use samba::config::{Domain, SambaConfig};
 use samba::identity::{self, Logon, PasswordOrigin, Tools};
-use support::checks::{CheckResult, Checks, Probe};
 use support::error_chain::chain;
-use support::health_warning::{Kind, Topic};
-use support::survey::Found;
 
 /// Lets the nodes check that they have the same machine password. They compare when it was set, and a
 /// checksum of the machine SID in `secrets.tdb`. The time also shows which node has the newer password. No
@@ -84,12 +83,8 @@ impl Member {
         Self { tools, has_dfs, domain_sid: None, ids: Ids::default(), password_tried: None }
     }
 
-    pub(super) fn probe(&mut self, config: &SambaConfig, checks: &Checks) -> Found {
-        let Some(domain) = &config.domain else {
-            checks.forget(&Probe::Logon);
-            return Found::default();
-        };
-        let began_at = Instant::now();
+    pub(super) fn probe(&mut self, config: &SambaConfig) -> Found {
+        let Some(domain) = &config.domain else { return Found::default() };
         let failure = logon(&self.tools).or_else(|| self.refused_password(domain));
         let known_sid = self.domain_sid.take();
         if failure.is_none() {
@@ -102,13 +97,11 @@ impl Member {
             found.findings.push(Topic::Domain.finding(text));
             refuses = is_certain;
         }
-        match found.findings.first() {
-            None => checks.note(Probe::Logon, began_at, CheckResult::Works, ""),
-            Some(fault) if refuses => {
-                checks.note(Probe::Logon, began_at, CheckResult::RefusesNewcomers, &fault.text)
-            }
-            Some(doubt) => checks.note(Probe::Logon, began_at, CheckResult::Unspecified, &doubt.text),
-        }
+        found.impact = Some(match found.findings.first() {
+            None => Impact::new(CheckResult::Works, ""),
+            Some(fault) if refuses => Impact::new(CheckResult::RefusesNewcomers, &fault.text),
+            Some(doubt) => Impact::new(CheckResult::Unspecified, &doubt.text),
+        });
         // In addition to the idmap options, let the nodes compare the gid to which Domain Users is actually
         // mapped. Nodes with equal options can still have different ids, because `autorid` allocates its
         // ranges on demand, and because old ids stay cached.

@@ -7,22 +7,18 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use health::{Check, Found, Topic};
 use proto::pb::ops::v1::Finding;
 use samba::CommandError;
 use samba::config::ShareSection;
 use samba::identity::Tools;
 use statedb::State;
 use support::error_chain::chain;
-use support::health_warning::Topic;
-use support::survey::Found;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::SambaConfig;
 use crate::context::Context;
 use crate::installation::shares::Shares;
-
-/// The pause between two runs of the probe.
-const INTERVAL: Duration = Duration::from_secs(1);
 
 /// After a user has been found, the user database is not read again for this long, because reading thousands
 /// of users is expensive.
@@ -45,7 +41,7 @@ pub(super) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
     let shares = Arc::clone(shares);
     let replica = context.replica.clone();
     let mut users = Users::Unknown;
-    context.survey.start(Topic::Users, INTERVAL, stop, move || {
+    context.observations.repeat(Check::Users, stop, move || {
         if !shares.is_complete() {
             return Found::default();
         }

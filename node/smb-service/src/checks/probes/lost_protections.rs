@@ -4,19 +4,14 @@
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
+use health::{Check, Found, Topic};
 use samba::config::DroppedModules;
-use support::health_warning::Topic;
-use support::survey::Found;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::SambaConfig;
 use crate::context::Context;
 use crate::installation::shares::Shares;
-
-/// The pause between two runs of the probe.
-const INTERVAL: Duration = Duration::from_secs(2);
 
 /// The comment above the lines that `init` and `join` add to `smb.conf`.
 pub const FIRST_MARK: &str = "# For Holdfast:";
@@ -42,7 +37,7 @@ const NO_POSIX_LOCKS: &str = "posix locking = no";
 pub(super) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context, stop: &CancellationToken) {
     let smb_conf = samba.smb_conf.clone();
     let shares = Arc::clone(shares);
-    context.survey.start(Topic::Setup, INTERVAL, stop, move || {
+    context.observations.repeat(Check::LostProtections, stop, move || {
         let dropped = shares.config().dropped_modules().into_iter().map(|dropped| {
             let topic = if dropped.has_protective() { Topic::Setup } else { Topic::Advice };
             topic.finding(format!("{dropped}: {}", DroppedModules::ADVICE))

@@ -9,12 +9,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use health::Topic;
 use proto::pb::ops::v1::Finding;
 use rustix::process::Pid;
 use rustix::thread::sched_getaffinity;
 use shim_protocol::proc_stat;
 use support::cgroup;
-use support::health_warning::Topic;
 
 use crate::context::Context;
 

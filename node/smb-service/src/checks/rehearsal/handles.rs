@@ -22,13 +22,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use cluster::replica::Replica;
+use health::{Kind, Topic};
 use proto::pb::ops::v1::{Facts, Finding};
 use samba::OpenImage;
 use samba::config::SambaConfig;
 use samba::records::file_key;
 use shim_protocol::{NOT_OFFERED, Rehearsal};
 use statedb::{Directory, DurableFileId, NodeId, Open, OpenDescription, ShareName, Sid};
-use support::health_warning::{Kind, Topic};
 use support::mounts::{Mount, Mounts};
 
 use super::job::{Job, Urgency};

@@ -10,21 +10,21 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use health::probe::{Demand, Probe, RECENT_FOR};
+use health::{Check, Coverage, Found, Reading, Topic, Untried};
 use proto::pb::ops::v1::Finding;
 use samba::config::{SambaConfig, ShareSection};
 use statedb::{DurableFileId, Open, ShareName, State};
-use support::checks::{Demand, Probe, RECENT_FOR};
-use support::health_warning::Topic;
 use support::mounts::Mounts;
 use support::os;
-use support::survey::Found;
 use tokio::time::timeout;
 
 use super::handles::{HandleJobs, Surroundings};
 use super::job::Job;
 use super::shares::{Circumstances, HOME, ShareJobs, Standing};
 use super::{INTERVAL, POLL_INTERVAL, Site};
-use crate::context::{Context, Untried};
+use crate::context::Context;
+use crate::installation::shares::Requests;
 use crate::lifecycle::incarnation::Incarnation;
 
 /// The opens are scanned periodically for users to rehearse. The pause between scans is this duration times
@@ -64,6 +64,8 @@ pub(super) struct Plan<'a> {
     differing_users: BTreeSet<String>,
     scanned_at: Option<Instant>,
     scanned_len: usize,
+    /// Since when some share or user has been waiting for its first rehearsal.
+    untried_since: Option<Instant>,
     /// Whether every share has been rehearsed at least once since `smbd` started.
     pub(super) has_tried_all_shares: bool,
 }
@@ -121,6 +123,7 @@ impl<'a> Plan<'a> {
             differing_users: BTreeSet::new(),
             scanned_at: None,
             scanned_len: 0,
+            untried_since: None,
             has_tried_all_shares: false,
         }
     }
@@ -189,7 +192,7 @@ impl<'a> Plan<'a> {
             self.shares.has_local_homes |= has_found_homes;
             self.section_names.clear();
             let offered = config.shares.iter().filter(|section| shares.is_offered(section));
-            self.shares.follow(offered, &machine.mounts, &self.context.checks);
+            self.shares.follow(offered, &machine.mounts, &self.context.observations);
         }
         self.machine = machine;
         self.config = config;
@@ -198,22 +201,18 @@ impl<'a> Plan<'a> {
 
     /// Updates the jobs to match the shares and handles that clients use on any node.
     pub(super) fn follow_clients(&mut self) {
-        let Context { replica, rehearsals, checks, .. } = self.context;
+        let Context { replica, rehearsals, observations, demands, .. } = self.context;
         let of_cluster = rehearsals.of_cluster.borrow().clone();
         let entered = Vec::from_iter(self.smbd.gate.tree_connects().entered().cloned());
         self.entered = self.sections(entered);
-        let mut requested = BTreeMap::new();
-        for (share, at) in self.smbd.opens.smbd.shares.requested() {
-            let Some(section) = self.section(share) else { continue };
-            let newest = requested.entry(section).or_insert(at);
-            *newest = at.max(*newest);
-        }
+        let requested = self.smbd.opens.smbd.shares.requested().into_iter();
+        let requested = Vec::from_iter(requested.filter_map(|(share, it)| Some((self.section(share)?, it))));
         let mut used = replica.read(|state| Vec::from_iter(state.shares().map(|(share, _)| share.clone())));
         used.extend(self.handles.shares.iter().cloned());
         let used_sections = self.sections(used.clone());
         let mut needed = self.entered.clone();
-        needed.extend(requested.keys().chain(&of_cluster.differing_shares).cloned());
-        needed.extend(checks.suspects.borrow().all.iter().filter_map(|probe| match probe {
+        needed.extend(requested.iter().map(|(name, _)| name).chain(&of_cluster.differing_shares).cloned());
+        needed.extend(observations.suspects.borrow().all.iter().filter_map(|probe| match probe {
             Probe::Share(share) => Some(share.clone()),
             _ => None,
         }));
@@ -250,12 +249,12 @@ impl<'a> Plan<'a> {
         let entered_shares = self.entered_shares(&used);
         let refused = self.handles.shares_with_refused(&of_cluster.own_handles);
         let reclaimed_shares = hashes(self.handles.proved_shares().chain(refused));
-        rehearsals.own.send_modify(|own| {
-            (own.entered_shares, own.reclaimed_shares) = (entered_shares, reclaimed_shares);
-            let since = own.untried.as_ref().map_or_else(Instant::now, |untried| untried.since);
-            own.untried = untried.map(|what| Untried { what, since });
-            own.demand = demand;
-        });
+        let since = self.untried_since.unwrap_or_else(Instant::now);
+        let untried = untried.map(|what| Untried { what, since });
+        self.untried_since = untried.as_ref().map(|untried| untried.since);
+        observations
+            .set(Check::Coverage, Reading::Coverage(Coverage { entered_shares, reclaimed_shares, untried }));
+        demands.of_storage.send_replace(demand);
     }
 
     /// See `NodeReport.entered_shares`. `used` are the shares that have handles or a serving node.
@@ -357,14 +356,23 @@ impl<'a> Plan<'a> {
             .for_each(|(_, share)| share.job.try_again());
     }
 
-    /// `requested` has the time of the last tree connect or failed request in each section.
-    fn demand(&self, requested: &BTreeMap<ShareName, Instant>) -> BTreeMap<Probe, Demand> {
-        let mut all = BTreeMap::<_, Demand>::new();
-        for name in self.entered.iter().chain(requested.keys()) {
+    /// `requested` has the last requests in each section. A client that is merely connected feels no fault.
+    fn demand(&mut self, requested: &[(ShareName, Requests)]) -> BTreeMap<Probe, Demand> {
+        let mut felt = match self.context.observations.reading(Check::BlockedRequests) {
+            Some(Reading::BlockedShares(shares)) => self.sections(shares.into_iter().collect()),
+            _ => BTreeSet::new(),
+        };
+        for (name, requests) in requested {
             let share = self.shares.all.get(name);
-            let worked_at = share.and_then(|share| share.worked_at);
-            let is_felt =
-                requested.get(name).is_some_and(|at| Some(*at) > worked_at && at.elapsed() < RECENT_FOR);
+            let (worked_at, failing_since) =
+                share.map_or((None, None), |it| (it.worked_at, it.failing_since));
+            if is_felt(requests, worked_at, failing_since) {
+                felt.insert(name.clone());
+            }
+        }
+        let mut all = BTreeMap::<_, Demand>::new();
+        for name in self.entered.iter().chain(requested.iter().map(|(name, _)| name)) {
+            let share = self.shares.all.get(name);
             // If a share has no rehearsal job, that is because it has no fixed directory. Assume that such a
             // share uses every mount.
             let has_files = |point: &&String| share.is_none_or(|share| share.has_files_in(point));
@@ -372,7 +380,7 @@ impl<'a> Plan<'a> {
             for probe in mounts.chain([Probe::Share(name.clone())]) {
                 let demand = all.entry(probe).or_default();
                 demand.is_in_use |= self.entered.contains(name);
-                demand.is_felt |= is_felt;
+                demand.is_felt |= felt.contains(name);
             }
         }
         all
@@ -381,7 +389,7 @@ impl<'a> Plan<'a> {
     /// Publishes the results of a rehearsal round. `about_shares` and `about_handles` are extra findings to
     /// publish along with the results for shares and for handles, respectively.
     pub(super) async fn publish(&mut self, about_shares: Option<Finding>, about_handles: Option<Finding>) {
-        let Context { survey, checks, hooks, rehearsals, .. } = self.context;
+        let Context { observations, hooks, rehearsals, .. } = self.context;
         let shares = &self.smbd.opens.smbd.shares;
         let of_cluster = rehearsals.of_cluster.borrow().clone();
         let here = Circumstances {
@@ -394,15 +402,16 @@ impl<'a> Plan<'a> {
             differing: &of_cluster.differing_shares,
         };
         let roots_before = self.shares.roots.clone();
-        let mut of_shares = self.shares.judge(&here, checks);
+        let mut of_shares = self.shares.judge(&here, observations);
         of_shares.findings.extend(about_shares);
+        of_shares.reading = Some(Reading::Shares { storage_moves: here.storage_moves });
         *self.smbd.gate.rehearsed_roots.lock() = self.shares.rehearsed_roots();
         if self.awaits_reading() {
             shares.read_soon();
         }
         self.has_tried_all_shares |= self.shares.untried().is_none();
         if self.has_tried_all_shares || !of_shares.findings.is_empty() {
-            survey.set(Topic::Share, of_shares);
+            observations.set(Check::Share, of_shares);
         }
         self.handles.settle();
         let may_get_storage = |share: &ShareName| match self.config.section_of(share) {
@@ -418,12 +427,11 @@ impl<'a> Plan<'a> {
             ))
         }));
         let facts = Vec::from_iter(self.machine.mounts.has_cephfs().then(|| self.handles.unix_ids()));
-        survey.set(Topic::Reclaim, Found { findings, facts, ..Found::default() });
-        rehearsals.own.send_modify(|own| {
-            own.storage_moves = here.storage_moves;
-            own.failed_handles = self.handles.failed_ids();
-            own.own_handles = self.handles.own_results();
-        });
+        let results = Reading::Handles {
+            failed_handles: self.handles.failed_ids(),
+            own_handles: self.handles.own_results(),
+        };
+        observations.set(Check::Reclaim, Found { findings, facts, ..results.into() });
         if self.shares.roots != roots_before {
             let file = self.site.roots.clone();
             let text = serde_json::to_vec(&self.shares.roots).unwrap_or_default();
@@ -441,7 +449,33 @@ impl<'a> Plan<'a> {
     }
 }
 
+/// Whether a recent request may have met a fault of its share. A tree connect that has succeeded counts only
+/// if the share was failing by then, as when the client has entered an empty mount point.
+fn is_felt(requests: &Requests, worked_at: Option<Instant>, failing_since: Option<Instant>) -> bool {
+    let may_have_failed =
+        !requests.has_entered || failing_since.is_some_and(|at| Some(at) < requests.connected_at);
+    let last = requests.connected_at.filter(|_| may_have_failed).max(requests.failed_at);
+    last > worked_at && last.is_some_and(|at| at.elapsed() < RECENT_FOR)
+}
+
 /// The sorted hashes by which a report names shares.
 fn hashes<'a>(shares: impl Iterator<Item = &'a ShareName>) -> Vec<u64> {
     Vec::from_iter(BTreeSet::from_iter(shares.map(|share| statedb::fnv_1a(share.as_str().as_bytes()))))
+}
+
+#[test]
+fn a_client_that_has_entered_just_before_a_fault_does_not_feel_it() {
+    let now = Instant::now();
+    let [worked, before, failing, after] =
+        [4, 3, 2, 1].map(|seconds| Some(now - Duration::from_secs(seconds)));
+    for (connected_at, has_entered, failed_at, expected) in [
+        (before, true, None, false),
+        (before, false, None, true),
+        (after, true, None, true),
+        (before, true, after, true),
+        (None, false, worked, false),
+    ] {
+        let requests = Requests { connected_at, has_entered, failed_at };
+        assert_eq!(is_felt(&requests, worked, failing), expected, "{requests:?}");
+    }
 }

@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use shim_protocol::proc_stat::ProcStat;
 use steering::idle_clients::own_addresses;
 use steering::public_addresses::PublicAddressConfig;
@@ -49,6 +50,8 @@ pub(super) enum Unreached {
     Denied(SocketAddr),
     #[error("smbd at {0} closes a new connection: check the log of smbd, and its limits")]
     Closed(SocketAddr),
+    #[error("its smbd listens only at {0}, which moves, and is not on this machine now")]
+    Elsewhere(IpAddr),
     #[error("the main process of smbd is stopped: see `ps -C smbd -o pid,stat`")]
     Stopped,
     #[error("smbd answers no NEGOTIATE in time: check the firewall, the load and its log")]
@@ -68,6 +71,8 @@ pub(super) struct Reach {
     /// Whether to connect from the node's own address instead of loopback. `hosts allow` may admit only one
     /// of the two.
     is_from_own_address: bool,
+    /// The address of this machine at which `smbd` was last tried, if it listens at single addresses.
+    fixed_address: Option<IpAddr>,
     /// The local address on the route to the most recently seen client.
     towards_clients: Option<IpAddr>,
     /// The links that were up at the last attempt.
@@ -78,20 +83,28 @@ pub(super) struct Reach {
 
 impl Reach {
     /// Checks the network links, and returns a bound socket together with the address to connect it to.
+    /// `moving` has the addresses that any program moves between the nodes.
     pub(super) async fn prepare(
         &mut self,
         smbd: u32,
         public: Arc<[PublicAddressConfig]>,
+        moving: &[IpNet],
     ) -> Result<(TcpSocket, SocketAddr), Unreached> {
         self.public = public;
         if self.listeners.is_empty() {
             self.listeners = listeners_of(smbd).await?;
         }
-        let mut to =
-            *self.listeners.first().ok_or(Unreached::Other("smbd does not listen: see its log".into()))?;
         // Call `own_addresses` before `links_to_clients`, so that running out of file descriptors is reported
         // as such. `links_to_clients` would misreport it as a missing interface.
         let own = own_addresses()?;
+        let public = Arc::clone(&self.public);
+        let moves = |ip: &IpAddr| {
+            public.iter().any(|entry| entry.address == *ip)
+                || moving.iter().any(|network| network.contains(ip))
+        };
+        let mut to = choose(&self.listeners, &own, moves, self.fixed_address)?;
+        self.fixed_address =
+            Some(to.ip()).filter(|ip| own.contains(ip) && !ip.is_loopback()).or(self.fixed_address);
         let links = self.links_to_clients(to, &own)?;
         links.iter().try_for_each(Link::check).map_err(|error| Unreached::LinkDown(error.to_string()))?;
         self.links = links;
@@ -103,9 +116,10 @@ impl Reach {
             IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
         };
         if to.ip().is_unspecified() {
-            let mut own = own.into_iter().filter(|_| self.is_from_own_address);
-            let moves = |ip: &IpAddr| self.public.iter().any(|entry| entry.address == *ip);
-            let any = own.find(|ip| ip.is_ipv4() && !ip.is_loopback() && !moves(ip));
+            let own = own.into_iter().filter(|_| self.is_from_own_address);
+            // If all addresses are declared to move, as in a pod, take any that is not public.
+            let is_public = |ip: &IpAddr| public.iter().any(|entry| entry.address == *ip);
+            let any = own.filter(|ip| ip.is_ipv4() && !ip.is_loopback() && !is_public(ip)).min_by_key(moves);
             to.set_ip(self.links.iter().find_map(Link::address).or(any).unwrap_or(loopback(to.ip())));
         }
         let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
@@ -199,6 +213,41 @@ impl Reach {
     }
 }
 
+/// Chooses the listener to try. With `bind interfaces only`, `smbd` also listens at addresses that another
+/// node has now. Their absence is no fault, but the loss of the `fixed` address that was tried last is one.
+fn choose(
+    listeners: &[SocketAddr],
+    own: &BTreeSet<IpAddr>,
+    moves: impl Fn(&IpAddr) -> bool,
+    fixed: Option<IpAddr>,
+) -> Result<SocketAddr, Unreached> {
+    #[derive(PartialEq, Eq, PartialOrd, Ord)]
+    enum Rank {
+        Known,
+        Fixed,
+        MovedHere,
+        Lost,
+        Loopback,
+        Elsewhere,
+    }
+
+    let port = listeners.first().map(SocketAddr::port);
+    let rank = |ip: IpAddr| match (own.contains(&ip), moves(&ip)) {
+        _ if ip.is_unspecified() => Rank::Known,
+        _ if ip.is_loopback() => Rank::Loopback,
+        (_, false) if Some(ip) == fixed => Rank::Known,
+        (true, false) => Rank::Fixed,
+        (true, true) => Rank::MovedHere,
+        (false, false) => Rank::Lost,
+        (false, true) => Rank::Elsewhere,
+    };
+    match listeners.iter().filter(|to| Some(to.port()) == port).min_by_key(|to| rank(to.ip())) {
+        None => Err(Unreached::Other("smbd does not listen: see its log".into())),
+        Some(to) if rank(to.ip()) == Rank::Elsewhere => Err(Unreached::Elsewhere(to.ip())),
+        Some(to) => Ok(*to),
+    }
+}
+
 /// The addresses at which `smbd` listens, starting with the one that clients are most likely to use.
 ///
 /// # Errors
@@ -285,4 +334,26 @@ fn request(padding: usize) -> Vec<u8> {
     let message =
         Vec::from_iter(words.concat().into_iter().flat_map(u16::to_le_bytes).chain(vec![0; padding]));
     [&(message.len() as u32).to_be_bytes(), &message[..]].concat()
+}
+
+#[test]
+fn an_address_that_another_node_has_is_not_tried_and_a_lost_fixed_one_is() {
+    let ip = |host: &u8| IpAddr::from(if *host == 127 { [127, 0, 0, 1] } else { [192, 0, 2, *host] });
+    // Only the address 1 is known to move. The last column is `None` if the node is a standby.
+    let cases: [(&[u8], &[u8], Option<u8>, Option<u8>); 8] = [
+        (&[1, 5, 127], &[5], None, Some(5)),
+        (&[1, 5, 127], &[1, 5], Some(1), Some(5)),
+        (&[2, 5, 127], &[5], None, Some(5)),
+        (&[1, 5, 6], &[6], Some(5), Some(5)),
+        (&[5, 127], &[], None, Some(5)),
+        (&[1, 127], &[1], None, Some(1)),
+        (&[1, 127], &[], Some(1), Some(127)),
+        (&[1], &[], None, None),
+    ];
+    for (listening, own, fixed, expected) in cases {
+        let listeners = Vec::from_iter(listening.iter().map(|host| SocketAddr::new(ip(host), 445)));
+        let own = own.iter().map(ip).collect();
+        let chosen = choose(&listeners, &own, |it| *it == ip(&1), fixed.as_ref().map(ip));
+        assert_eq!(chosen.ok().map(|to| to.ip()), expected.as_ref().map(ip), "{listening:?} {own:?}");
+    }
 }

@@ -9,16 +9,15 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use health::probe::{CheckResult, Probe};
+use health::{Found, Impact, Kind, Observations, Topic};
 use nix::errno::Errno;
-use proto::pb::ops::v1::{Facts, LocalDirectory};
+use proto::pb::ops::v1::{Facts, Finding, LocalDirectory};
 use samba::config::{HOMES, ShareSection};
 use serde::{Deserialize, Serialize};
 use shim_protocol::{Rehearsal, Rehearsed, RootDetails};
 use statedb::{Directory, ShareName};
-use support::checks::{CheckResult, Checks, Probe};
-use support::health_warning::{Kind, Topic};
 use support::mounts::{Mount, Mounts};
-use support::survey::Found;
 
 use super::job::{Attempt, Job, Urgency};
 use crate::opens::tree_connects::gate::common_files::RehearsedRoot;
@@ -114,13 +113,15 @@ pub(super) struct ShareJob {
     mount: Option<Mount>,
     /// Whether the share has clients, or is suspected of a fault, on any node.
     is_wanted: bool,
+    /// Whether the share has handles or a serving node.
+    is_used: bool,
     /// The identity of the share's root directory at the last successful rehearsal. It is reset when the
     /// share's options change.
     worked_as: Option<Root>,
     /// When the last successful attempt began.
     pub(super) worked_at: Option<Instant>,
     /// When the current series of failed attempts began.
-    failing_since: Option<Instant>,
+    pub(super) failing_since: Option<Instant>,
     /// Whether the share's root is empty, and may be just the mount point for a volume that this node has
     /// never mounted.
     may_be_mount_point: bool,
@@ -155,7 +156,7 @@ impl ShareJobs {
         &mut self,
         offered: impl Iterator<Item = &'a ShareSection>,
         mounts: &Mounts,
-        checks: &Checks,
+        observations: &Observations,
     ) {
         let mut known = std::mem::take(&mut self.all);
         for section in offered {
@@ -172,7 +173,7 @@ impl ShareJobs {
                 Some(edited) => {
                     // Treat the edited share as new. Connected clients keep the old options, so a failure
                     // with the new options is no reason to move them.
-                    checks.forget(&Probe::Share(edited.section.name));
+                    observations.forget_probe(&Probe::Share(edited.section.name));
                     ShareJob::new(section, directory.as_str(), None)
                 }
                 None => ShareJob::new(section, directory.as_str(), self.roots.of(section)),
@@ -184,7 +185,7 @@ impl ShareJobs {
             }
             self.all.insert(section.name.clone(), share);
         }
-        known.into_keys().for_each(|removed| checks.forget(&Probe::Share(removed)));
+        known.into_keys().for_each(|removed| observations.forget_probe(&Probe::Share(removed)));
     }
 
     /// Sets the shares that are rehearsed periodically: those that are `needed` here, and those that are
@@ -193,7 +194,8 @@ impl ShareJobs {
     pub(super) fn want(&mut self, needed: &BTreeSet<ShareName>, used: &BTreeSet<ShareName>) {
         for (name, share) in &mut self.all {
             let is_on_cephfs = share.mount.as_ref().is_some_and(Mount::is_cephfs);
-            let is_wanted = needed.contains(name) || (used.contains(name) && !is_on_cephfs);
+            share.is_used = used.contains(name);
+            let is_wanted = needed.contains(name) || (share.is_used && !is_on_cephfs);
             let was_wanted = std::mem::replace(&mut share.is_wanted, is_wanted);
             let is_outdated = share.job.tried_at.elapsed() > NEW_FOR || share.may_be_mount_point;
             if share.is_wanted && !was_wanted && is_outdated {
@@ -226,12 +228,12 @@ impl ShareJobs {
         self.all.values().find(is_untried).map(|share| &share.section.name)
     }
 
-    /// Records each share's result in `checks`. Returns the findings, and the roots that the nodes compare.
-    pub(super) fn judge(&mut self, here: &Circumstances<'_>, checks: &Checks) -> Found {
+    /// Records each share's result in `observations`. Returns the findings, and the roots that the nodes compare.
+    pub(super) fn judge(&mut self, here: &Circumstances<'_>, observations: &Observations) -> Found {
         let mut facts = ROOT.facts([("", ""); 0]);
         for (name, share) in &mut self.all {
             share.judge(self.roots.of(&share.section), here);
-            share.note_check(checks);
+            share.record(observations);
             match (share.standing, share.job.answer()) {
                 (Standing::Absent, _) => {
                     facts
@@ -259,26 +261,42 @@ impl ShareJobs {
         let has_fileid = self.all.values().any(|share| share.section.maps_file_ids);
         let module =
             if has_fileid { "" } else { "; if only device numbers differ, add Samba's module fileid" };
-        Found { facts: vec![Facts { advice: facts.advice.clone() + module, ..facts }], ..self.findings() }
+        Found {
+            facts: vec![Facts { advice: facts.advice.clone() + module, ..facts }],
+            ..self.findings(here.entered)
+        }
     }
 
-    fn findings(&self) -> Found {
+    fn findings(&self, entered: &BTreeSet<ShareName>) -> Found {
+        // The lowest value comes first.
+        let importance = |share: &&ShareJob| {
+            (!share.is_used && !entered.contains(&share.section.name), share.worked_as.is_none())
+        };
         let with = |standing| Vec::from_iter(self.all.values().filter(|share| share.standing == standing));
         let about = |topic: Topic, shares: &[&ShareJob], text| {
             topic.in_shares(shares.iter().map(|share| &share.section.name), text)
         };
         let mut found = Found::default();
-        // A share that hangs with an excuse may only be waiting for another node.
-        let (waiting, failing): (Vec<_>, Vec<_>) = with(Standing::Fails)
-            .into_iter()
-            .partition(|share| matches!(share.job.last, Some(Attempt::Hangs { is_excused: true })));
-        for (topic, shares) in [(Topic::Share, failing), (Topic::Waiting, waiting)] {
-            if let Some(why) = shares.first().and_then(|share| share.job.failure()) {
+        // Shares that matter, and each kind of error, get their own finding. Otherwise a real fault would be
+        // counted as "and 5 more" behind shares whose directories were removed long ago.
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
+        for share in with(Standing::Fails) {
+            // A share that hangs with an excuse may only be waiting for another node.
+            let is_excused = matches!(share.job.last, Some(Attempt::Hangs { is_excused: true }));
+            let topic = if is_excused { Topic::Waiting } else { Topic::Share };
+            let errno = share.details().map(|details| details.errno);
+            groups.entry((importance(&share), topic, errno)).or_default().push(share);
+        }
+        for ((_, topic, _), shares) in groups {
+            if let Some(why) = shares[0].job.failure() {
                 let text = format!("clients cannot enter share {}: {why}", listed(&shares));
-                found.findings.push(about(topic, &shares, text));
+                found
+                    .findings
+                    .push(Finding { is_doubt: topic == Topic::Waiting, ..about(topic, &shares, text) });
             }
         }
-        let absent = with(Standing::Absent);
+        let mut absent = with(Standing::Absent);
+        absent.sort_by_key(importance);
         if !absent.is_empty() {
             let text = format!("it lacks the storage of share {}", listed(&absent));
             found.findings.push(about(Topic::Standby, &absent, text));
@@ -301,6 +319,7 @@ impl ShareJob {
             directory: directory.into(),
             mount: None,
             is_wanted: false,
+            is_used: false,
             worked_as: known_root.map(|root| Root { identity: identity_of(root), is_on_local_disk: None }),
             failing_since: None,
             worked_at: None,
@@ -442,17 +461,15 @@ impl ShareJob {
         }
     }
 
-    fn note_check(&self, checks: &Checks) {
+    fn record(&self, observations: &Observations) {
         let probe = Probe::Share(self.section.name.clone());
         let reason = match self.standing {
             Standing::Displaced => "its storage is not mounted any more, or is read-only".to_owned(),
             _ => self.job.failure().unwrap_or_default(),
         };
         let result = if self.may_be_mount_point { CheckResult::Standby } else { self.check_result() };
-        checks.note(probe.clone(), self.job.tried_at, result, &reason);
-        if let Some(root) = self.worked_as {
-            checks.note_has_worked(&probe, root.identity);
-        }
+        let impact = Impact::new(result, &reason).having_worked(self.worked_as.map(|root| root.identity));
+        observations.record_probe(&probe, self.job.tried_at, impact);
     }
 
     fn local_directory(&self, result: &Rehearsed, here: &Circumstances<'_>) -> Option<LocalDirectory> {

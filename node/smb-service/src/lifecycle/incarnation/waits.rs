@@ -17,10 +17,10 @@
 //! for a client that has connected to the wrong node.
 
 use cluster::proposer::RequestError;
+use health::Topic;
 use shim_protocol::mark::Mark;
 use shim_protocol::{Reply, TdbError};
 use statedb::{DurableFileId, FileKey, ShareName, State};
-use support::health_warning::Topic;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{info, warn};
 
@@ -64,9 +64,10 @@ impl Incarnation {
         } else if is_smb1 {
             // SMB1 is refused because its requests bypass the functions that the shim intercepts.
             warn!(%share, pid = process, "refusing an SMB1 client, which could see outdated files; to admit it, add the share to unprotected_shares");
+            self.context.observations.note_smb1_client(share, client);
             Reply::Refuse { tdb_error: TdbError::Io }
         } else {
-            shares.note_use(share);
+            shares.note_tree_connect(share);
             let _held = self.gate.hold(process);
             reply_to(&self.bring_storage(connect, share, client).await?)
         };
@@ -133,7 +134,8 @@ impl Incarnation {
             return Ok(reply_to(&GateDecision::Undecided));
         }
         self.deletions.examinations.finish_in(&share).await;
-        self.context.problems.note_entry(&share);
+        self.context.observations.note_entry(&share);
+        self.opens.smbd.shares.note_entry(&share);
         self.context.server_addresses.entries.notify_one();
         super::creates::show_new_names(&self.opens);
         // Retry the share's pending file deletions, but only if the record layout of this Samba version is
@@ -165,7 +167,7 @@ impl Incarnation {
         {
             let why = String::from_utf8_lossy(why).into_owned();
             warn!(%share, "refusing a client: {why}");
-            self.context.problems.note_refusal(Topic::Clients, [share.clone()].into(), why);
+            self.context.observations.note_refusal(Topic::Clients, &[share.clone()].into(), &why);
         }
         reply
     }

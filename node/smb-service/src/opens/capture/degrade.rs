@@ -16,7 +16,7 @@ use crate::opens::orphans::databases::with_databases;
 use crate::process::admission::descends_from;
 use crate::process::processes::is_ending_or_killed;
 use crate::process::refused::Refused;
-use crate::reporting::degraded::Unprotected;
+use crate::reporting::unprotected_opens::Unprotected;
 
 /// How often to check whether unprotected opens have been closed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -75,7 +75,7 @@ pub(crate) async fn degrade(
     match scope {
         Scope::Open(open) => {
             if opens.index().get(open).is_none() && opens.replica.read(|state| state.open(open).is_none()) {
-                opens.degraded.not_durable(Unprotected { open, reason, subject: None }, &cause);
+                opens.unprotected_opens.not_durable(Unprotected { open, reason, subject: None }, &cause);
                 return Ok(Reply::NotDurable);
             }
             opens.unprotect(vec![(open, reason, cause)]).await?;
@@ -131,7 +131,7 @@ async fn find_unprotected(opens: &LocalOpens, main_process: u32) -> Result<(), S
     let found = with_databases(&opens.smbd, &opens.replica, &opens.key_filter, find).await;
     let mut found = found.ok_or(SearchError::NoDatabases)??;
     found.retain(|open| opens.index().get(*open).is_none());
-    opens.degraded.found(found);
+    opens.unprotected_opens.found(found);
     Ok(())
 }
 
@@ -155,7 +155,7 @@ pub(crate) async fn forget_unprotected(opens: Arc<LocalOpens>, main_process: u32
         if search_failed_at.is_some_and(|failed_at| failed_at.elapsed() >= SEARCH_RETRY_INTERVAL) {
             search_failed_at = find_unprotected(&opens, main_process).await.is_err().then(Instant::now);
         }
-        let mut ids = opens.degraded.in_use_from(next, LOOKED_UP_MAX);
+        let mut ids = opens.unprotected_opens.in_use_from(next, LOOKED_UP_MAX);
         let last = ids.last().filter(|_| ids.len() == LOOKED_UP_MAX);
         next = DurableFileId(last.map_or(0, |last| last.0));
         if ids.is_empty() {
@@ -168,10 +168,10 @@ pub(crate) async fn forget_unprotected(opens: Arc<LocalOpens>, main_process: u32
         // `gone` yields `None` if Samba's databases cannot be opened. The unprotected opens then continue to
         // count as in use.
         if let Some(gone) = gone.await {
-            opens.degraded.ended(&gone);
+            opens.unprotected_opens.ended(&gone);
         }
     }
-    opens.degraded.ended(&opens.degraded.in_use_from(DurableFileId(0), usize::MAX));
+    opens.unprotected_opens.ended(&opens.unprotected_opens.in_use_from(DurableFileId(0), usize::MAX));
 }
 
 /// Whether an open no longer has a live process. Returns false if its record cannot be read.

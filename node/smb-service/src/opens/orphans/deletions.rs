@@ -247,7 +247,7 @@ impl Deletions {
                 continue;
             }
             let deletion = match describe(file, &pending) {
-                Ok(deletion) => deletion,
+                Ok(deletion) => Deletion { share: opens.smbd.shares.spelling(&deletion.share), ..deletion },
                 Err(result) => {
                     let _ = self.ended(file, result, 0).await;
                     continue;

@@ -258,7 +258,7 @@ impl Examinations {
         };
         let image = OpenImage::decode(&image).ok()?;
         let place = shim_protocol::Examination {
-            share: share.as_str().into(),
+            share: self.opens.smbd.shares.spelling(share.as_str().as_bytes()),
             directory: image.cookie().service_path.clone().into(),
             root_device: known?.root_device,
             owner: image.open_global().open_owner.to_string().into(),

@@ -18,10 +18,10 @@ use std::time::Duration;
 use cluster::proposer::{Proposer, RequestError};
 use cluster::replica::Replica;
 use futures::future::{BoxFuture, ready};
+use health::Topic;
+use health::probe::Probe;
 use parking_lot::{Mutex, MutexGuard};
 use statedb::{Directory, FileKey, NodeId, Owner, ShareName, State, StorageState};
-use support::checks::Probe;
-use support::health_warning::Topic;
 use support::mounts::{MountTable, Mounts};
 use tokio::sync::watch;
 use tracing::warn;
@@ -286,7 +286,7 @@ impl Gate {
     pub(crate) async fn enter(&self, share: &ShareName, root: &Root) -> Result<GateDecision, RequestError> {
         // With a VFS module, `smbd` cannot read the mark before the client's first request.
         if let Some(why) = self.marks.refusal(share) {
-            self.context.problems.note_refusal(Topic::Clients, [share.clone()].into(), why);
+            self.context.observations.note_refusal(Topic::Clients, &[share.clone()].into(), &why);
             return Ok(GateDecision::Foreign);
         }
         let path = Path::new(root.directory.as_str());
@@ -327,7 +327,7 @@ impl Gate {
     pub(crate) fn note_unplaced(&self, shares: &BTreeSet<ShareName>) {
         warn!(?shares, "refusing a tree connect: the orphans of these shares are not placed yet");
         let why = "the handles of a dead node or process were not placed in time: see its log";
-        self.context.problems.note_refusal(Topic::Reclaim, shares.clone(), why.to_owned());
+        self.context.observations.note_refusal(Topic::Reclaim, shares, why);
     }
 
     /// Reports that Samba has not granted a durable handle.
@@ -336,16 +336,16 @@ impl Gate {
         // get durable handles, the administrator has probably excluded this file on purpose.
         let has_none = |share: &ShareName| self.replica.read(|state| state.opens_in_share(share) == 0);
         if let Some(share) = self.share_of(connect).filter(has_none) {
-            self.context.problems.note_not_granted(share);
+            self.context.observations.note_not_granted(&share);
         }
     }
 
     /// Notes that a client's request has failed or was served, while this node has a fault.
     pub(crate) fn note_answer(&self, connect: &TreeConnect, has_failed: bool) {
         match self.share_of(connect) {
-            Some(share) if has_failed => self.smbd.shares.note_use(&share),
+            Some(share) if has_failed => self.smbd.shares.note_failure(&share),
             _ if has_failed => {}
-            _ => self.context.checks.note_request(Probe::Network),
+            _ => self.context.demands.note_request(Probe::Network),
         }
     }
 

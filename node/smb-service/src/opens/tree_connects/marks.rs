@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use health::Topic;
 use nix::errno::Errno;
 use parking_lot::Mutex;
 use proto::pb::ops::v1::Finding;
 use shim_protocol::Reply;
 use shim_protocol::mark::{Claim, Mark};
 use statedb::ShareName;
-use support::health_warning::Topic;
 
 /// Each text about a mark that keeps this cluster out names this option of `smb.conf`.
 pub const REPLACES_OPTION: &str = "holdfast:replaces";

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use health::Topic;
 use health::prediction::is_lost_in_drain;
 use health::{Verdict, ago};
 use proto::pb::ops::v1 as pb;
@@ -11,7 +12,6 @@ use statedb::{
     Arbiter, Command, JobKind, JobOrder, NodeId, Outcome, Owner, PlacementChange, ShareName, Site, State,
 };
 use steering::public_addresses::config::{key, leading_to};
-use support::health_warning::Topic;
 use support::os;
 use tonic::Status;
 
@@ -155,7 +155,7 @@ impl OpsService {
         let others = others.filter_map(|node| Some((node, newest_incarnation(state, NodeId(node.node_id))?)));
         let others = others.filter(|(_, it)| state.is_up(*it) && state.site_of(it.node) == site);
         let best = others.min_by_key(|(node, it)| {
-            (!state.is_in_service(*it), verdict.is_standby(node), !node.serves_shares)
+            (!state.is_in_service(*it), node.fitness.is_standby, !node.serves_shares)
         });
         holder.or(best.map(|(_, owner)| owner))
     }

@@ -3,9 +3,9 @@
 //! Only one node at a time serves a share. If a client at another node's fixed address could take an idle
 //! share, the public address would refuse all other clients for as long as that one stays.
 
+use health::Topic;
 use statedb::{ShareName, State};
 use steering::public_addresses::holder_elsewhere;
-use support::health_warning::Topic;
 use tokio::time::timeout;
 use tracing::warn;
 
@@ -27,7 +27,7 @@ impl Gate {
             "node {} serves the share {share} at the public address {address}: lead all clients of the share to that address",
             owner.node
         );
-        self.context.problems.note_refusal(Topic::Clients, [share.clone()].into(), why);
+        self.context.observations.note_refusal(Topic::Clients, &[share.clone()].into(), &why);
         Some(GateDecision::ServedBy(owner))
     }
 }

@@ -21,11 +21,11 @@ use std::time::Duration;
 use cluster::proposer::RequestError;
 use cluster::replica::Replica;
 use futures::future::{BoxFuture, join_all};
+use health::Topic;
 use parking_lot::Mutex as SyncMutex;
 use statedb::{
     CloseReason, Directory, FileKey, FileState, NodeId, Outcome, Owner, Rejection, Request, ShareName, State,
 };
-use support::health_warning::Topic;
 use support::pending::Operation;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
@@ -360,7 +360,7 @@ impl ServingNode {
                     owner.node
                 );
                 if refusal == GateDecision::ServedBy(owner) {
-                    gate.context.problems.note_refusal(Topic::Clients, [share.clone()].into(), why);
+                    gate.context.observations.note_refusal(Topic::Clients, &[share.clone()].into(), &why);
                 }
                 Some(refusal)
             }

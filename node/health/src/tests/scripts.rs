@@ -5,6 +5,8 @@
 //! | `cluster SERVERS VOTERS [all-active]` | a new, healthy cluster with the shares `a` and `b` |
 //! | `set NODE STATE…` | see [`STATES`] |
 //! | `found NODE ID [SHARE…]` | the node reports a finding |
+//! | `doubts NODE ID` | the same, but a failover may work nevertheless |
+//! | `link NODE PEER` | the node's large packets do not reach the peer |
 //! | `differs NODE ID [SHARE…]` | the node's facts differ from those of the others |
 //! | `unprove NODE CHECK` | the node has no result of a check |
 //! | `open NODE SHARE SAFE DIRTY` | the node has so many opens in the share |
@@ -13,24 +15,28 @@
 //! | `copy NODE SHARE STATE` | the remote node's copy is `delayed`, `diverged` or `current` |
 //! | `days DAYS` | so many days pass |
 //! | `no-quorum` | the quorum is lost |
-//! | `status`, `nodes`, `drain NODE` | print the verdict |
+//! | `status`, `files`, `nodes`, `drain NODE` | print the verdict |
 
 use std::error::Error;
 use std::fmt::Write;
+use std::time::Duration;
 
-use proto::pb::ops::v1::{NodeReport, Proof};
+use proto::pb::ops::v1::{Awaited, Condition, Finding, NodeReport, OpenFiles, Outlook, Proof, Wait};
+use proto::pb::smb::v1::Owner;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use super::*;
 use crate::drain::{Checks, Losses};
+use crate::facts::Difference;
+use crate::prediction::Census;
+use crate::{Address, Check, Evidence, Judged, Node, Topic, Verdict, counted, name_of};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 const SHARES: [&str; 2] = ["a", "b"];
 
-type Change = fn(&mut NodeStatus);
+type Change = fn(&mut Node);
 
 const STATES: &[(&str, Change)] = &[
     ("silent", |node| (node.is_reachable, node.silent_for_ms, node.report) = (false, Some(2_000), None)),
@@ -73,17 +79,17 @@ impl Site {
         shares.sort_unstable();
         let node = |node_id| {
             let has_samba = node_id <= servers;
-            let proof = |topic: &Topic| Proof { check: topic.id().into(), tried_ms_ago: 0 };
+            let proof = |check: &Check| Proof { check: check.name().into(), tried_ms_ago: 0 };
             let report = NodeReport {
                 has_samba,
-                proofs: Topic::ALL.iter().map(proof).collect(),
+                proofs: Check::ALL.iter().map(proof).collect(),
                 smb_address: if has_samba { format!("192.0.2.{node_id}:445") } else { String::new() },
                 reaches: (1..=servers).filter(|peer| *peer != node_id).map(|peer| (peer, true)).collect(),
                 entered_shares: shares.clone(),
                 reclaimed_shares: shares.clone(),
                 ..NodeReport::default()
             };
-            NodeStatus { node_id, is_reachable: true, up: has_samba, report: Some(report), ..<_>::default() }
+            Node { node_id, is_reachable: true, up: has_samba, report: Some(report), ..<_>::default() }
         };
         let evidence = Evidence {
             nodes: (1..=servers + voters).map(node).collect(),
@@ -116,6 +122,15 @@ impl Site {
             }
             ("found", [topic, shares @ ..]) => {
                 let found = finding(topic, shares).ok_or("there is no such id")?;
+                node.report.iter_mut().for_each(|report| report.findings.push(found.clone()));
+            }
+            ("doubts", [topic]) => {
+                let found = Finding { is_doubt: true, ..finding(topic, &[]).ok_or("there is no such id")? };
+                node.report.iter_mut().for_each(|report| report.findings.push(found.clone()));
+            }
+            ("link", [peer]) => {
+                let text = format!("it does not reach node {peer}");
+                let found = Finding { peer_id: Some(peer.parse()?), ..Topic::Replication.finding(text) };
                 node.report.iter_mut().for_each(|report| report.findings.push(found.clone()));
             }
             ("differs", [topic, shares @ ..]) => {
@@ -178,9 +193,10 @@ impl Site {
 
     fn nodes(&self) -> String {
         let verdict = self.verdict();
-        let line = |node: &NodeStatus| {
-            let could_serve = verdict.could_serve(node);
-            let flags = [node.votes, node.is_ready, could_serve, node.can_take_over, node.admits_clients];
+        let line = |Judged { node, fitness, .. }: &Judged| {
+            let admits_clients = fitness.admits_no_clients_because.is_none();
+            let flags =
+                [fitness.votes, fitness.is_ready, fitness.could_serve, fitness.can_take_over, admits_clients];
             let names =
                 ["votes", "ready", "could-serve", "can-take-over", "admits-clients"].into_iter().zip(flags);
             let names = Vec::from_iter(names.filter(|(_, is_set)| *is_set).map(|(name, _)| name));
@@ -203,6 +219,7 @@ impl goldenscript::Runner for Site {
             ("days", [days]) => self.evidence.unix_ms += days.parse::<u64>()? * 24 * 60 * 60 * 1000,
             ("no-quorum", []) => self.evidence.has_quorum = false,
             ("status", []) => return self.status(),
+            ("files", []) => return Ok(counted(&self.verdict().open_files)),
             ("nodes", []) => return Ok(self.nodes()),
             ("drain", [node]) => {
                 let losses = Losses { non_durable: Some(0), durable: 0 };
@@ -256,7 +273,12 @@ fn greenness(verdict: &Verdict) -> Vec<u64> {
         would_survive - unverified,
     ];
     all.extend(verdict.shares.iter().map(|share| u64::from(share.outlook() == Outlook::Protected)));
-    all.extend(verdict.nodes.iter().flat_map(|node| [node.can_take_over, node.is_ready].map(u64::from)));
+    all.extend(
+        verdict
+            .nodes
+            .iter()
+            .flat_map(|node| [node.fitness.can_take_over, node.fitness.is_ready].map(u64::from)),
+    );
     all
 }
 
