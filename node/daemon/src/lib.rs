@@ -359,26 +359,18 @@ async fn start_parts(
     let mut storage = config.storage.clone();
     // A remote node inherits the main site's settings, but not its volumes.
     storage.iter_mut().filter(|_| config.is_remote()).for_each(|storage| storage.volumes.clear());
+    let plain = service::Context::new(
+        replica,
+        lease,
+        history,
+        observations,
+        config.node.hooks_dir.clone(),
+        &config.node.data_dir,
+    );
     let smbd = service::Context {
         clusterd,
-        server_addresses: Arc::new(service::ServerAddresses::new(
-            Arc::clone(&addresses),
-            config.own_entry().map(|entry| entry.address.clone()),
-            config.samba.iter().flat_map(|samba| &samba.failover_addresses).map(|it| it.0).collect(),
-        )),
         generation: raft.generation(),
-        fences_storage: storage.as_ref().is_some_and(|storage| storage.needs_fence()),
-        has_volume: storage.iter().any(|it| !it.volumes.is_empty()).then(watch::Sender::default),
-        orders_writes: config.storage.as_ref().is_some_and(|storage| storage.kind.orders_writes()),
-        storage_mounts: config.storage.iter().flat_map(|storage| storage.mounts.clone()).collect(),
-        ..service::Context::new(
-            replica,
-            lease,
-            history,
-            observations,
-            config.node.hooks_dir.clone(),
-            &config.node.data_dir,
-        )
+        ..configure_service(plain, &config, storage.as_ref(), &addresses)
     };
     let smb_service = Arc::new(OnceLock::new());
     let memory_dir = config.node.memory_dir.as_ref().unwrap_or(&config.node.data_dir);
@@ -403,6 +395,27 @@ async fn start_parts(
         reports: Reports::default(),
         exchange: Exchange::default(),
     })
+}
+
+/// Tells the SMB service what the configuration says about the addresses and the storage.
+fn configure_service(
+    plain: service::Context,
+    config: &Config,
+    storage: Option<&storage::config::StorageConfig>,
+    addresses: &Arc<ClusterAddresses>,
+) -> service::Context {
+    service::Context {
+        server_addresses: Arc::new(service::ServerAddresses::new(
+            Arc::clone(addresses),
+            config.own_entry().map(|entry| entry.address.clone()),
+            config.samba.iter().flat_map(|samba| &samba.failover_addresses).map(|it| it.0).collect(),
+        )),
+        fences_storage: storage.is_some_and(|storage| storage.needs_fence()),
+        has_volume: storage.is_some_and(|it| !it.volumes.is_empty()).then(watch::Sender::default),
+        orders_writes: storage.is_some_and(|storage| storage.kind.orders_writes()),
+        storage_mounts: storage.iter().flat_map(|storage| storage.mounts.clone()).collect(),
+        ..plain
+    }
 }
 
 /// Creates the endpoint at which an SMB server other than Samba attaches over gRPC. `resumed` identifies a

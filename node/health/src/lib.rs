@@ -7,7 +7,7 @@
 //!
 //! | module | question |
 //! |---|---|
-//! | `registry` | Which checks exist, how often do they run, how long do they count, and what do they prove? |
+//! | `registry` | Which checks exist, when do they run and expire, and what do they prove? |
 //! | `observation`, `observations` | What has each check of this node seen last? |
 //! | `runner`, `incidents` | How do periodic checks and single events get into the table? |
 //! | `topic` | Which kinds of findings exist, and what does each refute? |

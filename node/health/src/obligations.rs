@@ -61,8 +61,8 @@ impl Cells {
         self.worst(obligations) == Standing::Refuted
     }
 
-    /// Whether a failover that needs these obligations would fail. A doubt refutes an obligation, and so makes
-    /// its node unfit, but does not rule it out.
+    /// Whether a failover that needs these obligations would fail. A doubt refutes an obligation, and so
+    /// makes its node unfit, but does not rule it out.
     pub(crate) fn rules_out(&self, obligations: &[Obligation]) -> bool {
         obligations.iter().any(|obligation| self.is_ruled_out[*obligation as usize])
     }

@@ -12,7 +12,7 @@ use tracing::warn;
 use crate::observation::{Found, Impact, Observation, Outcome, Reading, Scope, row_of};
 use crate::probe::{self, Probe, Suspects};
 use crate::registry::{Check, Timing};
-use crate::topic::Effect;
+use crate::topic::{Effect, Topic};
 
 /// How long the other nodes believe a report. An observation is therefore left out of the reports this long
 /// before its lifetime ends. Normally a report is replaced sooner: the next one is requested within 1 s, and
@@ -21,6 +21,9 @@ pub(crate) const REPORT_LIFETIME: Duration = Duration::from_secs(3);
 
 /// An attempt that has announced its start, and has run for this long, counts as hung.
 pub(crate) const HUNG_AFTER: Duration = Duration::from_secs(15);
+
+/// A node that takes longer than this to join `clusterd`, or to get its storage back, has a fault.
+const JOINS_WITHIN: Duration = Duration::from_secs(30);
 
 /// The longest gap between two runs of a probe that still counts as continuous observation. A fault could go
 /// unnoticed during a longer gap.
@@ -49,6 +52,8 @@ pub(crate) struct Row {
     /// When the lifetime of the row began. `None` while the check is not expected to run.
     counted_from: Option<Instant>,
     running_since: Option<Instant>,
+    /// Since when each result has said that the node is [joining](crate::Topic::is_of_joining).
+    joining_since: Option<Instant>,
     pub(crate) trend: Option<Trend>,
 }
 
@@ -177,6 +182,8 @@ impl Table {
             value.impact.as_ref().zip(tried_at).map(|(impact, at)| Trend::after(row.trend, at, impact));
         row.counted_from = tried_at;
         row.running_since = None;
+        let is_joining = value.findings.iter().any(Topic::is_of_joining);
+        row.joining_since = if is_joining { row.joining_since.or(tried_at) } else { None };
         row.last.tried_at = tried_at;
         row.last.outcome = if tried_at.is_some() { value.outcome() } else { Outcome::Untried };
         let has_new_facts = row.last.value.facts != value.facts;
@@ -197,7 +204,7 @@ impl Row {
     fn new(check: Check, scope: Scope) -> Self {
         let last =
             Observation { check, scope, outcome: Outcome::Untried, tried_at: None, value: Arc::default() };
-        Self { last, counted_from: None, running_since: None, trend: None }
+        Self { last, counted_from: None, running_since: None, joining_since: None, trend: None }
     }
 
     /// Whether the row has a result that a report may vouch for.
@@ -218,6 +225,10 @@ impl Row {
     pub(crate) fn has_expired(&self, now: Instant) -> bool {
         let period = self.counted_from.zip(self.last.check.lifetime());
         period.is_some_and(|(from, lifetime)| now - from + REPORT_LIFETIME >= lifetime)
+    }
+
+    pub(crate) fn has_failed_to_join(&self, now: Instant) -> bool {
+        self.joining_since.is_some_and(|since| now - since >= JOINS_WITHIN)
     }
 
     fn outcome(&self, now: Instant) -> Outcome {

@@ -121,7 +121,8 @@ checks! {
     ShareOptions "share-options" every(5_000, 600), Backs(Check::Share);
     /// One of the `[storage] mounts`.
     Mount "mount" every(1_000, 60), Backs(Check::Share);
-    /// The marks and the coherence of the shares' storage. Disconnecting a share's clients may take 2 minutes.
+    /// The marks and the coherence of the shares' storage. Disconnecting a share's clients may take 2
+    /// minutes.
     UnsafeShares "unsafe-shares" every(2_000, 180), Backs(Check::Share);
     /// Which shares and users the rehearsals have covered.
     Coverage "coverage" every(250, 120), Backs(Check::Reclaim);

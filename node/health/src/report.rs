@@ -138,7 +138,10 @@ fn add_findings(all: &mut Vec<Finding>, row: &Row, now: Instant) {
     if matches!(check.timing(), Timing::Incident { .. }) && row.has_expired(now) {
         return;
     }
-    all.extend_from_slice(&row.last.value.findings);
+    all.extend(row.last.value.findings.iter().map(|finding| {
+        let is_certain = row.has_failed_to_join(now) && Topic::is_of_joining(finding);
+        Finding { is_doubt: finding.is_doubt && !is_certain, ..finding.clone() }
+    }));
     let name = check.name();
     if row.is_stuck(now) {
         let text = format!("its check {name:?} gets no answer: look for a file system that hangs");
@@ -265,6 +268,24 @@ mod tests {
         };
         assert_eq!(after(Duration::ZERO), (vec![CheckResult::Fails, CheckResult::Works], 2));
         assert_eq!(after(Duration::from_hours(1)), (vec![CheckResult::Fails, CheckResult::Unspecified], 1));
+    }
+
+    #[test]
+    fn a_node_that_does_not_get_further_than_joining_has_a_fault() {
+        let observations = Observations::default();
+        let began_at = Instant::now();
+        for (seconds, is_joining, is_doubt) in
+            [(0, true, true), (40, true, false), (41, false, false), (42, true, true)]
+        {
+            let now = began_at + Duration::from_secs(seconds);
+            observations.record(
+                Check::Clusterd,
+                now,
+                is_joining.then(|| Topic::Clusterd.while_joining("soon")),
+            );
+            let findings = observations.report(now, &Demands::default(), None).findings;
+            assert_eq!(findings.iter().any(|finding| finding.is_doubt), is_doubt, "after {seconds} s");
+        }
     }
 
     #[test]

@@ -139,6 +139,17 @@ impl Topic {
         Finding { shares: shares.into_iter().map(|share| share.to_string()).collect(), ..self.finding(text) }
     }
 
+    /// A finding about a node that is joining `clusterd`, or getting its storage back. That takes some
+    /// seconds after each start, so the finding is a mere doubt unless it lasts.
+    pub fn while_joining(self, text: impl Into<String>) -> Finding {
+        Finding { is_doubt: true, ..self.finding(text) }
+    }
+
+    /// Whether a finding comes from [`Self::while_joining`].
+    pub(crate) fn is_of_joining(found: &Finding) -> bool {
+        found.is_doubt && (Self::Clusterd.is_of(found) || Self::StorageClient.is_of(found))
+    }
+
     /// Whether a finding has this topic.
     pub fn is_of(self, found: &Finding) -> bool {
         found.id == self.id()

@@ -8,8 +8,8 @@ use crate::node::Node;
 /// For how long after a failover's last step a free public address counts as part of that failover.
 const ADDRESS_AWAITED_FOR_MS: u64 = 30_000;
 
-/// The steps that have begun, and are not complete. `failovers` and `moves` are those of the history, with the
-/// newest first. `unix_ms` is the time of day.
+/// The steps that have begun, and are not complete. `failovers` and `moves` are those of the history, with
+/// the newest first. `unix_ms` is the time of day.
 pub fn in_progress(
     state: &State,
     nodes: &[Node],

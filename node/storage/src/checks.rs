@@ -47,6 +47,8 @@ const VOLUME: Kind = Kind {
     is_complete: true,
 };
 
+const AWAITS_STORAGE: &str = "it admits no client until it has its storage back";
+
 impl Storage {
     /// Returns the current findings about fences and mounts, without accessing the storage.
     pub fn findings(&self) -> Vec<Finding> {
@@ -82,10 +84,7 @@ impl Storage {
             findings.extend(match state.storage(here).map_or(StorageState::Released, |own| own.state) {
                 StorageState::Attached => None,
                 StorageState::Released if !state.is_service_up(here) || state.is_drained(here) => None,
-                _ => Some(
-                    Topic::StorageClient
-                        .finding("it admits no client until it has its storage back"),
-                ),
+                _ => Some(Topic::StorageClient.while_joining(AWAITS_STORAGE)),
             });
         });
         findings

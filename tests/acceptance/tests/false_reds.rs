@@ -1,5 +1,5 @@
-//! Situations in which all works, or a failover would. The status must not say otherwise, and remediation must
-//! move nobody.
+//! Situations in which all works, or a failover would. The status must not say otherwise, and remediation
+//! must move nobody.
 
 use proto::pb::ops::v1::{Condition, Outlook, Service};
 

@@ -125,9 +125,9 @@ impl Parts {
         texts
     }
 
-    /// Judges the test connections in both directions. If only the inbound test connections fail, a firewall on this
-    /// node may still admit clients. That is a fault only if they have worked before, and while the node
-    /// serves no request.
+    /// Judges the test connections in both directions. If only the inbound test connections fail, a firewall
+    /// on this node may still admit clients. That is a fault only if they have worked before, and while the
+    /// node serves no request.
     fn impact(&self, outbound: Option<bool>, was_reached: &mut bool) -> Impact {
         let here = self.raft.id();
         let reports = self.reports.current().of_nodes;

@@ -50,7 +50,8 @@ enum Hang {
 }
 
 /// Lets `check` hang on a random node of a random cluster. All other checks keep passing.
-fn try_hang(check: Check, random: &mut StdRng) {
+fn try_hang(check: Check, seed: u64) {
+    let random = &mut StdRng::seed_from_u64(seed);
     let servers = random.random_range(2..=4);
     let len = servers + random.random_range(usize::from(servers == 2)..=2);
     let runs_on_voters = |check: Check| matches!(check.role(), Role::Proves(RunsOn::All, _));
@@ -84,7 +85,7 @@ fn try_hang(check: Check, random: &mut StdRng) {
     let last_believed_at = began_at + check.lifetime().expect("it is periodic") - REPORT_LIFETIME;
     for later_by in [Duration::ZERO, Duration::from_secs(random.random_range(0..100_000))] {
         let verdict = verdict_at(last_believed_at + later_by, random);
-        let case = format!("{check:?} hangs {hang:?} on node {victim}: {:#?}", verdict.findings);
+        let case = format!("seed {seed}: {check:?} hangs {hang:?} on node {victim}: {:#?}", verdict.findings);
         assert!(!verdict.is_protected() && verdict.severity() > 0, "{case}");
         assert!(check.role() == Role::Informs || verdict.condition == Condition::Unverified, "{case}");
         let name = format!("{:?}", check.name());
@@ -95,9 +96,8 @@ fn try_hang(check: Check, random: &mut StdRng) {
 
 #[test]
 fn if_any_one_check_hangs_the_status_is_not_green_for_longer_than_its_lifetime() {
-    for seed in 0..20 {
-        println!("seed {seed}");
-        let mut random = StdRng::seed_from_u64(seed);
-        periodic_checks().for_each(|check| try_hang(check, &mut random));
+    let checks = Vec::from_iter(periodic_checks());
+    for (seed, check) in (0..).zip(checks.repeat(20)) {
+        try_hang(check, seed);
     }
 }

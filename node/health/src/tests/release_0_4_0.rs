@@ -1,5 +1,5 @@
-//! During a rolling upgrade, nodes of release 0.4.0 and of this one read each other's reports. The tables here
-//! are those of 0.4.0, and must not follow the registry.
+//! During a rolling upgrade, nodes of release 0.4.0 and of this one read each other's reports. The tables
+//! here are those of 0.4.0, and must not follow the registry.
 
 use std::time::{Duration, Instant};
 

@@ -19,7 +19,9 @@ impl Clusterd {
         let condition = self.condition.borrow();
         let status = match &*condition {
             Condition::Running(status) => status,
-            Condition::Unknown => return Some(Topic::Clusterd.finding("it is connecting to its clusterd")),
+            Condition::Unknown => {
+                return Some(Topic::Clusterd.while_joining("it is connecting to its clusterd"));
+            }
             Condition::Dead => {
                 let text = "its clusterd is not running, so Samba cannot start: see the log of clusterd";
                 return Some(Topic::Clusterd.finding(text));
@@ -35,9 +37,12 @@ impl Clusterd {
             let text = format!(
                 "its clusterd waits for that of node {node_id}: check that node, and the network between the two"
             );
-            if is_serving { Topic::Databases } else { Topic::Clusterd }.finding(text)
+            match is_serving {
+                true => Finding { peer_id: Some(*node_id), ..Topic::Databases.finding(text) },
+                false => Topic::Clusterd.while_joining(text),
+            }
         } else if !is_serving {
-            Topic::Clusterd.finding("its clusterd has not joined the others yet")
+            Topic::Clusterd.while_joining("its clusterd has not joined the others yet")
         } else if let Some(path) = &status.modified_file {
             let text = format!(
                 "another program has changed or removed {path}: drain the node, and restart holdfast-clusterd, which rebuilds the file"

@@ -194,8 +194,8 @@ async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4
     if cluster.ctdbd(0).is_some() { cluster.kill_smbd(0) } else { cluster.kill(0) }.unwrap();
     site.machines[0].sh("ip link set eth1 down");
     cluster.wait_until("the death", 2, |status| !status.nodes[0].up).await.unwrap();
-    // No failover can work before the storage fence, which on CephFS comes later than `WORKS_WITHIN`. A damage
-    // may prevent the fence.
+    // No failover can work before the storage fence, which on CephFS comes later than `WORKS_WITHIN`. A
+    // damage may prevent the fence.
     let is_for_fence = |wait: &Wait| matches!(wait.awaited(), Awaited::Release | Awaited::Fence);
     let is_fenced = |status: &StatusResponse| status.has_quorum && !status.waits.iter().any(is_for_fence);
     let _ = timeout(NOTICED_WITHIN, cluster.wait_until("the fence", 2, is_fenced)).await;

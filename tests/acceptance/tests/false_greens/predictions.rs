@@ -161,11 +161,7 @@ async fn a_handle_whose_folder_was_renamed_is_predicted_as_it_fares() {
     folder.rename("renamed", false).await.unwrap();
     folder.close().await.unwrap();
     fs::rename(root.join("by-program"), root.join("stays/by-program")).unwrap();
-    _ = timeout(
-        Duration::from_secs(10),
-        cluster.wait_until("the renames", 1, |status| surviving(status) <= 3),
-    )
-    .await;
+    cluster.wait_until("the renames", 1, |status| surviving(status) == 3).await.unwrap();
     let listed = cluster.predicted_opens(1).await.unwrap();
 
     cluster.kill(0).unwrap();

@@ -1,8 +1,8 @@
 //! Finds the open files whose folder has been renamed.
 //!
 //! Samba lets another client, or any local program, rename a folder in which a file is open. Its records and
-//! the client both keep the old path, and a reclaim with a lease then fails. The kernel knows the present path
-//! of each descriptor, and tells it without asking the storage.
+//! the client both keep the old path, and a reclaim with a lease then fails. The kernel knows the present
+//! path of each descriptor, and tells it without asking the storage.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;

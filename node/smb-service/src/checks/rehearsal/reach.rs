@@ -340,8 +340,8 @@ fn request(padding: usize) -> Vec<u8> {
 fn an_address_that_another_node_has_is_not_tried_and_a_lost_fixed_one_is() {
     let ip = |host: &u8| IpAddr::from(if *host == 127 { [127, 0, 0, 1] } else { [192, 0, 2, *host] });
     // Only the address 1 is known to move. The last column is `None` if the node is a standby.
-    let cases: [(&[u8], &[u8], Option<u8>, Option<u8>); 8] = [
-        (&[1, 5, 127], &[5], None, Some(5)),
+    let cases = [
+        (&[1, 5, 127][..], &[5][..], None, Some(5)),
         (&[1, 5, 127], &[1, 5], Some(1), Some(5)),
         (&[2, 5, 127], &[5], None, Some(5)),
         (&[1, 5, 6], &[6], Some(5), Some(5)),

@@ -228,7 +228,8 @@ impl ShareJobs {
         self.all.values().find(is_untried).map(|share| &share.section.name)
     }
 
-    /// Records each share's result in `observations`. Returns the findings, and the roots that the nodes compare.
+    /// Records each share's result in `observations`. Returns the findings, and the roots that the nodes
+    /// compare.
     pub(super) fn judge(&mut self, here: &Circumstances<'_>, observations: &Observations) -> Found {
         let mut facts = ROOT.facts([("", ""); 0]);
         for (name, share) in &mut self.all {
