@@ -330,11 +330,7 @@ async fn start_parts(
     // If Raft cannot start and a retry will not help, stop resuming the SMB server's service lease, so that
     // the lease expires. Otherwise the sidecar would extend the lease each time that it is restarted, and the
     // clients would never fail over.
-    .inspect_err(|error| {
-        if error.is_lasting() {
-            lease.resume_no_more()
-        }
-    })
+    .inspect_err(|error| _ = error.is_lasting().then(|| lease.resume_no_more()))
     .with_context(|| format!("cannot start on {}", config.node.data_dir.display()))?;
     raft.watch_disk_space();
     let replica = Replica::of(&raft).with_authenticator(key::authenticator(&config));
@@ -356,9 +352,7 @@ async fn start_parts(
         replica.clone(),
         Arc::clone(&lease),
     );
-    let mut storage = config.storage.clone();
-    // A remote node inherits the main site's settings, but not its volumes.
-    storage.iter_mut().filter(|_| config.is_remote()).for_each(|storage| storage.volumes.clear());
+    let storage = own_storage(&config);
     let plain = service::Context::new(
         replica,
         lease,
@@ -395,6 +389,15 @@ async fn start_parts(
         reports: Reports::default(),
         exchange: Exchange::default(),
     })
+}
+
+/// A remote node inherits the main site's settings, but not its volumes.
+fn own_storage(config: &Config) -> Option<storage::config::StorageConfig> {
+    let mut storage = config.storage.clone()?;
+    if config.is_remote() {
+        storage.volumes.clear();
+    }
+    Some(storage)
 }
 
 /// Tells the SMB service what the configuration says about the addresses and the storage.

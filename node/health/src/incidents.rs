@@ -10,7 +10,7 @@ use statedb::ShareName;
 use tracing::error;
 
 use crate::observation::{Observation, Scope};
-use crate::observations::Observations;
+use crate::observations::{Observations, Row, Table};
 use crate::registry::Check;
 use crate::topic::Topic;
 
@@ -25,7 +25,7 @@ impl Observations {
         let scope = Scope::Kind(kind.to_owned());
         let mut table = self.table.lock();
         let earlier = table.rows.remove(&(check, scope.clone()));
-        let others = || table.rows.iter().filter(|((of, _), _)| *of == check);
+        let others = || table.rows_of(check);
         if others().count() >= INCIDENTS_MAX
             && let Some(oldest) =
                 others().min_by_key(|(_, row)| row.last.tried_at).map(|(key, _)| key.clone())
@@ -39,7 +39,7 @@ impl Observations {
     /// Removes the incidents of a check for which `is_over` is true. It must not use this table.
     pub fn retract(&self, check: Check, is_over: impl Fn(&Observation) -> bool) {
         let mut table = self.table.lock();
-        let own = table.rows.range((check, Scope::Node)..).take_while(|((of, _), _)| *of == check);
+        let own = table.rows_of(check);
         let over = Vec::from_iter(own.filter(|(_, row)| is_over(&row.last)).map(|(key, _)| key.clone()));
         for key in over {
             table.rows.remove(&key);
@@ -90,6 +90,12 @@ impl Observations {
         if last.shares().any(|share| has_any(&ShareName::new(share))) {
             self.retract(Check::NotGranted, |incident| incident.tried_at == last.tried_at);
         }
+    }
+}
+
+impl Table {
+    fn rows_of(&self, check: Check) -> impl Iterator<Item = (&(Check, Scope), &Row)> {
+        self.rows.range((check, Scope::Node)..).take_while(move |((of, _), _)| *of == check)
     }
 }
 

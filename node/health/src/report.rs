@@ -207,6 +207,7 @@ fn bounded(mut findings: Vec<Finding>, demand: &BTreeMap<Probe, Demand>) -> Vec<
         if *count <= FINDINGS_MAX {
             kept.push(finding);
         } else if let Some(rest) = rests.get_mut(&finding.id) {
+            rest.is_doubt &= finding.is_doubt;
             match rest.shares.is_empty() || finding.shares.is_empty() {
                 true => rest.shares.clear(),
                 false => rest.shares.extend(finding.shares),
@@ -303,6 +304,12 @@ mod tests {
             ProbeResult::of_report(&used.into(), Duration::ZERO).map(|check| check.probe),
             Some(share(1234))
         );
+    }
+
+    #[test]
+    fn a_certain_finding_is_not_lost_among_many_doubts() {
+        let about = |number| Finding { is_doubt: number != 99, ..Topic::ShareOptions.finding("") };
+        assert!(!bounded((0..100).map(about).collect(), &BTreeMap::new())[FINDINGS_MAX].is_doubt);
     }
 
     #[test]

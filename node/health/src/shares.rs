@@ -13,6 +13,8 @@ use crate::obligations::{ALL, Cells, OF_ANY_NODE, OF_SOURCE, Row, TO_SERVE};
 /// The verdict on one share.
 pub(crate) struct Answer {
     pub(crate) status: ShareStatus,
+    /// Whether the handles that would survive rely on something that is not proved.
+    pub(crate) is_unverified: bool,
     /// How many nodes may fail, whichever they are.
     pub(crate) tolerance: u32,
     /// What the share's clients are waiting for.
@@ -98,6 +100,10 @@ impl<'a> Cluster<'a> {
         let is_taken_over = service == Service::FailingOver
             && outlook == Outlook::NoSpare
             && entries.iter().any(is_successor);
+        let is_proved =
+            |entry: &Entry<'_>| is_successor(entry) && entry.1.worst(&ALL[1..]) <= Standing::Proved;
+        let is_unverified =
+            outlook == Outlook::Unverified || (is_taken_over && !entries.iter().any(is_proved));
         let (opens, surviving) = row.census.map_or((0, 0), |census| (census.opens, census.surviving));
         Answer {
             status: ShareStatus {
@@ -110,6 +116,7 @@ impl<'a> Cluster<'a> {
                 placement: placement.map(Into::into),
                 node_ids: fronts.iter().map(|(node, _)| node.node_id).collect(),
             },
+            is_unverified,
             tolerance: u32::try_from(tolerance).unwrap_or(u32::MAX),
             waits,
             is_exception: row.is_local || ((row.is_broken || is_forgotten) && opens == 0),

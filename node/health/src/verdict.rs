@@ -174,10 +174,10 @@ fn open_files(nodes: &[Node], answers: &[Answer]) -> OpenFiles {
     let reports = nodes.iter().filter_map(|node| node.report.as_ref());
     let total = reports.fold(0, |sum: u64, report| sum.saturating_add(report.non_durable_count));
     let mut files = OpenFiles { total, ..OpenFiles::default() };
-    for Answer { status, .. } in answers {
+    for Answer { status, is_unverified, .. } in answers {
         files.total = files.total.saturating_add(status.opens);
         files.would_survive += status.would_survive;
-        files.unverified += if status.outlook() == Outlook::Unverified { status.would_survive } else { 0 };
+        files.unverified += if *is_unverified { status.would_survive } else { 0 };
     }
     files
 }

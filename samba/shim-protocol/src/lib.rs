@@ -73,6 +73,9 @@ pub const LISTENER_TIMER_DELAY: std::time::Duration = std::time::Duration::from_
 /// The name of the `smbd` threads that sync files in the background, when no client is waiting for the sync.
 pub const BACKGROUND_SYNC_THREAD: &str = "background-sync";
 
+/// The name of the `smbd` threads that sync files for a client that is waiting.
+pub const AWAITED_SYNC_THREAD: &str = "sync";
+
 /// The name of a subdirectory of the run directory. It holds the files that only `smbd` and the sidecar may
 /// access.
 pub const PRIVATE_DIR: &str = "private";

@@ -13,6 +13,7 @@ use std::time::Instant;
 use health::probe::{CheckResult, Probe};
 use health::{Check, Reading};
 use nix::libc;
+use shim_protocol::AWAITED_SYNC_THREAD;
 use statedb::ShareName;
 use tokio_util::sync::CancellationToken;
 
@@ -124,7 +125,7 @@ impl Call {
             None => false,
             Some(number) if EVENT_WAITS.contains(&number) => false,
             // libcephfs and libgfapi make their caller wait on a futex.
-            Some(_) if is_main => true,
+            Some(_) if is_main || field("Name:")? == AWAITED_SYNC_THREAD => true,
             // Samba's workers have its name. The threads of libraries have their own, and wait all the time.
             Some(number) => number != libc::SYS_futex && field("Name:")?.starts_with("smbd"),
         };
@@ -151,6 +152,8 @@ mod tests {
             ("main", 'S', libc::SYS_futex, true),
             ("smbd", 'S', libc::SYS_futex, false),
             ("smbd", 'S', libc::SYS_pread64, true),
+            (AWAITED_SYNC_THREAD, 'S', libc::SYS_futex, true),
+            (shim_protocol::BACKGROUND_SYNC_THREAD, 'S', libc::SYS_fsync, false),
             ("holdfast-fence", 'S', libc::SYS_clock_nanosleep, false),
             ("iou-wrk-7", 'S', -1, false),
             ("iou-wrk-7", 'D', -1, true),

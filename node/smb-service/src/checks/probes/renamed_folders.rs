@@ -5,13 +5,14 @@
 //! path of each descriptor, and tells it without asking the storage.
 
 use std::collections::{BTreeMap, HashMap};
-use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
-use health::{Check, Reading};
+use health::{Check, Found, Reading, Topic};
 use samba::OpenImage;
+use shim_protocol::proc_stat::ProcStat;
 use statedb::{OpenDescription, ShareName};
 use tokio_util::sync::CancellationToken;
 
@@ -31,18 +32,18 @@ const TRANSLATING_MODULES: [&str; 4] = ["catia", "cap", "media_harmony", "unitye
 
 pub(super) fn start(registrar: &Arc<Registrar>, stop: &CancellationToken) {
     let (observations, registrar) = (&registrar.context.observations, Arc::clone(registrar));
-    let (mut found, mut due_at) = (Vec::new(), Instant::now());
+    let (mut found, mut due_at) = (Found::default(), Instant::now());
     observations.repeat(Check::RenamedFolders, stop, move || {
         let began_at = Instant::now();
         if began_at >= due_at {
             found = registrar.running().map(|smbd| search(&smbd)).unwrap_or_default();
             due_at = began_at + (began_at.elapsed() * KEPT_FACTOR).min(KEPT_MAX);
         }
-        Reading::InRenamedFolders(found.clone()).into()
+        found.clone()
     });
 }
 
-fn search(smbd: &Incarnation) -> Vec<u64> {
+fn search(smbd: &Incarnation) -> Found {
     let config = smbd.opens.smbd.shares.config();
     let is_translated = |share: &ShareName| {
         config.section_of(share).is_some_and(|section| {
@@ -50,7 +51,7 @@ fn search(smbd: &Incarnation) -> Vec<u64> {
                 || section.options.lines().any(|line| line.eq_ignore_ascii_case("wide links = yes"))
         })
     };
-    let mut found = Vec::new();
+    let (mut found, mut findings) = (Vec::new(), Vec::new());
     for process in smbd.gate.processes() {
         let ids = smbd.opens.index().of_process(process);
         let in_folder = |id| {
@@ -61,7 +62,15 @@ fn search(smbd: &Incarnation) -> Vec<u64> {
         if opens.is_empty() {
             continue;
         }
-        let descriptors = Descriptors::of(process);
+        let Ok(descriptors) = Descriptors::of(process) else {
+            // A process that exits hides its descriptors too.
+            if matches!(ProcStat::of(process.into()), Ok(Some(stat)) if !stat.is_exiting && !stat.has_ended) {
+                let text =
+                    "it cannot see which files smbd has open: give its sidecar the capability SYS_PTRACE";
+                findings = vec![Topic::Untried.finding(text)];
+            }
+            continue;
+        };
         // All opens of a client in one share have the same root.
         let mut roots = BTreeMap::new();
         for open in &opens {
@@ -74,7 +83,7 @@ fn search(smbd: &Incarnation) -> Vec<u64> {
         }
     }
     found.truncate(REPORTED_MAX);
-    found
+    Found { findings, ..Reading::InRenamedFolders(found).into() }
 }
 
 fn root_of(open: &OpenDescription) -> Option<String> {
@@ -92,15 +101,17 @@ struct Descriptor {
 }
 
 impl Descriptors {
-    fn of(process: u32) -> Self {
+    /// Fails only if the kernel refuses to show them.
+    fn of(process: u32) -> io::Result<Self> {
         let mut all = HashMap::<_, Vec<_>>::new();
-        for entry in fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten() {
-            let Ok(path) = fs::read_link(entry.path()) else { continue };
+        for entry in unless_gone(fs::read_dir(format!("/proc/{process}/fd")))?.into_iter().flatten().flatten()
+        {
+            let Some(path) = unless_gone(fs::read_link(entry.path()))? else { continue };
             let path = path.to_string_lossy().to_lowercase();
             let info = PathBuf::from(format!("/proc/{process}/fdinfo")).join(entry.file_name());
             all.entry(last_component(&path).to_owned()).or_default().push(Descriptor { path, info });
         }
-        Self(all)
+        Ok(Self(all))
     }
 
     /// Whether the file that was opened at `path` below `root` is now in another folder of that share.
@@ -123,6 +134,13 @@ impl Descriptor {
     }
 }
 
+fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(error),
+        result => Ok(result.ok()),
+    }
+}
+
 fn last_component(path: &str) -> &str {
     path.rsplit_once('/').map_or(path, |(_, name)| name)
 }
@@ -138,7 +156,7 @@ fn a_file_has_moved_while_any_folder_above_it_has_another_path() {
     let file = fs::File::create(root.join("a/b/file")).unwrap();
     let inode = file.metadata().unwrap().ino();
     let has_moved =
-        || Descriptors::of(std::process::id()).has_moved(root.to_str().unwrap(), "a/b/file", inode);
+        || Descriptors::of(std::process::id()).unwrap().has_moved(root.to_str().unwrap(), "a/b/file", inode);
     assert!(!has_moved());
     for (from, to, expected) in [("a/b", "a/c", true), ("a", "x/a", true), ("a", "A", false)] {
         fs::rename(root.join(from), root.join(to)).unwrap();

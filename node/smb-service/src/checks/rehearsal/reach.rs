@@ -162,11 +162,11 @@ impl Reach {
         if links.is_empty() {
             if let Some(missing) = first_missing {
                 return Err(missing);
-            } else if to.ip().is_unspecified() {
+            } else if to.ip().is_unspecified() || to.ip().is_loopback() {
                 links.extend(
                     self.towards_clients.filter(|address| own.contains(address)).map(Link::WithAddress),
                 );
-            } else if !to.ip().is_loopback() {
+            } else {
                 links.push(Link::WithAddress(to.ip()));
             }
         }
@@ -356,4 +356,12 @@ fn an_address_that_another_node_has_is_not_tried_and_a_lost_fixed_one_is() {
         let chosen = choose(&listeners, &own, |it| *it == ip(&1), fixed.as_ref().map(ip));
         assert_eq!(chosen.ok().map(|to| to.ip()), expected.as_ref().map(ip), "{listening:?} {own:?}");
     }
+}
+
+#[test]
+fn a_standby_that_is_tried_at_loopback_still_needs_its_link_to_the_clients() {
+    let address = IpAddr::from([192, 0, 2, 5]);
+    let reach = Reach { towards_clients: Some(address), ..Reach::default() };
+    let links = reach.links_to_clients((Ipv4Addr::LOCALHOST, 445).into(), &[address].into()).unwrap();
+    assert_eq!(Vec::from_iter(links.iter().map(Link::address)), [Some(address)]);
 }

@@ -6,7 +6,7 @@ use std::mem::ManuallyDrop;
 use std::rc::Rc;
 
 use shim_core::{FileId, HandleId, SyncResult};
-use shim_protocol::BACKGROUND_SYNC_THREAD;
+use shim_protocol::{AWAITED_SYNC_THREAD, BACKGROUND_SYNC_THREAD};
 
 use super::sync::{Duplicates, Plan};
 use super::task::{Task, Waker};
@@ -60,7 +60,7 @@ pub(crate) fn start(
         (Ok(duplicates), waker) => {
             let duplicates = closed.into_iter().fold(duplicates, Duplicates::join);
             let Some((waker, _)) = waker else { return Some(duplicates.sync()) };
-            let name = if is_awaited { "sync" } else { BACKGROUND_SYNC_THREAD };
+            let name = if is_awaited { AWAITED_SYNC_THREAD } else { BACKGROUND_SYNC_THREAD };
             Running::Thread(Task::start(name, || duplicates.sync(), move || waker.wake()))
         }
         (Err(plan), Some((waker, events))) if closed.is_empty() && may_start(&plan) => {
