@@ -100,8 +100,15 @@ impl<'a> Cluster<'a> {
         let is_taken_over = service == Service::FailingOver
             && outlook == Outlook::NoSpare
             && entries.iter().any(is_successor);
-        let is_proved =
-            |entry: &Entry<'_>| is_successor(entry) && entry.1.worst(&ALL[1..]) <= Standing::Proved;
+        // The death itself puts the successor's links to its peers in doubt.
+        let best = |obligation| match obligation {
+            Obligation::Commit | Obligation::Quorum => Standing::Refuted,
+            Obligation::Network => Standing::Untried,
+            _ => Standing::Proved,
+        };
+        let is_proved = |entry: &Entry<'_>| {
+            is_successor(entry) && ALL.iter().all(|it| entry.1.worst(&[*it]) <= best(*it))
+        };
         let is_unverified =
             outlook == Outlook::Unverified || (is_taken_over && !entries.iter().any(is_proved));
         let (opens, surviving) = row.census.map_or((0, 0), |census| (census.opens, census.surviving));
