@@ -31,7 +31,8 @@ pub fn spawn_lasting(name: &'static str, task: impl Future<Output: Send> + Send 
     spawn(name, task.boxed().map(move |_| fail(name, "ended unexpectedly")))
 }
 
-/// Like [`spawn_lasting`], for a task that never returns. It is dropped when `stop` is cancelled.
+/// Like [`spawn_lasting`], for a task that never returns. It is dropped when `stop` is cancelled, which
+/// must not happen before the daemon stops: that end would count as a failure too.
 pub fn spawn_until(
     stop: &CancellationToken,
     name: &'static str,

@@ -549,7 +549,7 @@ impl Registrar {
         tasks::spawn("new-names", opens.proposer.ended().clone().run_until_cancelled_owned(new_names));
         let linux_clients = super::incarnation::reservations::LinuxClients::default();
         let reservations = linux_clients.clone().end_reservations(opens.replica.clone());
-        tasks::spawn_until(opens.proposer.ended(), "reservations", reservations);
+        tasks::spawn("reservations", opens.proposer.ended().clone().run_until_cancelled_owned(reservations));
         Incarnation {
             linux_clients,
             stuck_processes: Default::default(),
